@@ -10,7 +10,7 @@ Level = Literal["well", "warning", "failure", "unknown"]
 Group = Literal["host", "agent", "cluster", "access", "certificates", "gateways", "services", "configuration"]
 GROUPS: Final[tuple[str, ...]] = get_args(Group)
 
-# Topics of notifications (`mesh.notifications`). Each is one letter of a gossip tag, which earlier releases read too.
+# Topics of notifications (`mesh.notifications`). Each is one letter of a gossip tag.
 # All hosts find the same problems in these two.
 SERVERS_TOPIC, CLUSTER_TOPIC = "s", "c"
 

@@ -1,6 +1,6 @@
 """Every kind of finding, by its group. CONTRIBUTING.md has the steps for a new one.
 
-A released code is never renamed or removed. Two problems that can last concurrently have different codes, but a
+A code is never renamed or reused. Two problems that can last concurrently have different codes, but a
 problem keeps its code when it gets worse, or when its cause becomes known.
 """
 
@@ -135,7 +135,7 @@ MEMORY_LOW = _MEMORY.kind("memory-low", "The host has little available memory.",
 _WORKERS = Check(group="agent", name="workers")
 WORKER_PROBLEM = _WORKERS.kind(
     "worker-problem",
-    "A proxy worker cannot use a listener. Workers before 0.9.0 also report failed exports.",
+    "A proxy worker cannot use a listener.",
     "warning",
 )
 OLD_WORKERS = _WORKERS.kind("old-workers", "Replaced workers still carry connections.", "well")
@@ -237,9 +237,6 @@ MIXED_VERSIONS = _VERSIONS.kind("mixed-versions", "The agents run different vers
 
 _UPDATES = Check(group="cluster", name="updates")
 UPDATES_OK = _UPDATES.passed("updates-ok")
-UPDATES_NOT_CHECKED = _UPDATES.kind(
-    "updates-not-checked", "Older agents or servers do not report their updates.", "unknown"
-)
 AGENTS_STALE = _UPDATES.kind("agents-stale", "Agents are alive in gossip, but get no updates.", "warning", "failure")
 
 _REMOVALS = Check(group="cluster", name="removals")
@@ -472,12 +469,17 @@ NO_PROVIDER = _ACCESS.kind(
     "failure",
 )
 SHARED_NAME = _ACCESS.kind("shared-name", "Callers from other namespaces bypass a resource.", "warning")
-NAMESPACE_IGNORED = _ACCESS.kind("namespace-ignored", "An old policy excludes a name in every namespace.", "warning")
+NAMESPACE_IGNORED = _ACCESS.kind("namespace-ignored", "A stored policy excludes a name in every namespace.", "warning")
 DRY_RUN_ENFORCED = _ACCESS.kind(
-    "dry-run-enforced", "An old policy has lost its annotation `istio.io/dry-run`.", "warning"
+    "dry-run-enforced", "A policy is stored without its annotation `istio.io/dry-run`.", "warning"
+)
+CHANGED_MEANING = _ACCESS.kind(
+    "changed-meaning",
+    "A selector reaches more namespaces than in Istio, or a login denies users whose email address is not verified.",
+    "warning",
 )
 OUTDATED_RESOURCE = _ACCESS.kind(
-    "outdated-resource", "A stored resource would now be rejected, but stays in effect.", "warning"
+    "outdated-resource", "`mesh apply` would reject a stored resource, or give it another effect.", "warning"
 )
 INVALID_RESOURCE = _ACCESS.kind("invalid-resource", "A stored resource is now invalid.", "failure")
 EGRESS_DENIED = _ACCESS.kind("egress-denied", "Intentions deny every call through an egress gateway.", "failure")
@@ -674,7 +676,7 @@ PROXY_PROBLEM = _SERVICE.kind(
 SERVICE_REVOKED = _SERVICE.kind("service-revoked", "This host may no longer run the service.", "warning")
 CERTIFICATE_DENIED = _SERVICE.kind("certificate-denied", "The proxy's request for a certificate is denied.", "warning")
 UNDECLARED_PROTOCOL = _SERVICE.kind(
-    "undeclared-protocol", "A setting needs an upstream's protocol, which is not declared.", "warning"
+    "undeclared-protocol", "An `h2UpgradePolicy` has no effect on an upstream with the protocol `auto`.", "warning"
 )
 REMOTE_UPSTREAM = _SERVICE.kind(
     "remote-upstream", "An upstream in another cluster is unreachable or out of date.", "warning"

@@ -18,14 +18,13 @@ from [notifications](../how-to/notifications.md).
 
 | Field | Meaning |
 |---|---|
-| `Code` | A code from this page. A code of a later release counts as a warning. |
+| `Code` | A code from this page. Any other code counts as a warning. |
 | `Name` | The check, or else the subject: the service, resource or other object that has the problem |
 | `Qualifier` | What distinguishes findings with the same code and name, such as the denied caller. It is often empty. |
 | `Objects` | Up to 20 objects that cause the finding, each with `Type`, `Kind`, `Namespace` and `Name` |
 
 The code, the name and the qualifier stay the same while a problem lasts. Its level, its text and its objects can change.
-An object's type is `resource`, `config-entry`, `service`, `node`, `workload` or `kubernetes`. Agents and Kubernetes controllers before 0.9.0
-report no objects.
+An object's type is `resource`, `config-entry`, `service`, `node`, `workload` or `kubernetes`.
 
 In the tables, a finding without a title is listed under its subject. *Advice* is a warning that is listed after the others.
 A *hint* has the result `ok`, and *unknown* means that the check could not be made.

@@ -27,13 +27,11 @@ def enable(**_: object) -> None:
     """Give each host a token of its own, and delete the credential that joined hosts share.
 
     Root can then manage its own host, and on a server the cluster. New hosts need a join token, and DNS on loopback
-    needs no ACL token. Run it in each datacenter, once all agents are upgraded.
+    needs no ACL token. Run it in each datacenter.
     """
     api = connect()
     _require_certificates(api)
-    found = api.put(TLS, body={"Required": True, "ServersByToken": True, "ClientsByToken": True, "HostTokens": True})
-    if not row_of(found).get("HostTokens"):
-        api.fail("the servers do not support host tokens; upgrade them")
+    api.put(TLS, body={"Required": True, "ServersByToken": True, "ClientsByToken": True, "HostTokens": True})
     click.echo("Each host now obtains its own token, and DNS on loopback needs none.")
     adopt_running(api, confines=True)
     click.echo("A service's token now works only while its host owns the name; see `mesh service list`.")

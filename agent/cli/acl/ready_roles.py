@@ -1,4 +1,4 @@
-"""The ready-made ACL roles. They are ordinary roles, so servers of every release know them, and users can edit them."""
+"""The ready-made ACL roles. They are ordinary roles, so users can edit them."""
 
 from collections.abc import Iterable
 from typing import Final

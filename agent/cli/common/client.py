@@ -70,8 +70,8 @@ _HINTS: Mapping[str, str] = {
     Code.ENTRY_NOT_FOUND: ".\nSee `mesh config list -kind=KIND`.",
     Code.INVALID_SESSION: ".\nThe session may have expired. Create a new one with PUT /v1/session/create.",
     Code.UNKNOWN_ENDPOINT: (
-        ".\nThis agent runs Consul or an older version of Mesh, which lacks this endpoint: upgrade it. `mesh "
-        "members` shows each agent's version."
+        ".\nThis agent runs Consul, or a version of Mesh that lacks this endpoint. "
+        "`mesh members` shows each agent's version."
     ),
     Code.SERVICE_NOT_FOUND: "\nServices are registered per agent; /v1/agent/services lists this agent's services.",
     Code.UNKNOWN_KIND: (
@@ -269,7 +269,7 @@ class Api:
             try:
                 is_cut = self.attempt("GET", "/v1/acl/mode").json()["Mode"] == "deny"
             except (CallFailed, ValueError, LookupError, TypeError):
-                return  # Consul, or an older Mesh agent
+                return  # Consul
         if is_cut:
             click.echo(f"Note: results may be filtered by ACLs{_TOKEN_HINT}", err=True)
 

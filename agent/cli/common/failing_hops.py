@@ -9,7 +9,7 @@ from agent.interfaces.analysis.traffic_metrics import FailingHop
 
 def failing_hop(found: Mapping[str, Any]) -> FailingHop | None:
     """Return the first failed hop of the paths that are not on standby, unless another of them works."""
-    failures = [_first_failure(path) for path in found.get("RemotePaths", ()) if not path["IsStandby"]]
+    failures = [_first_failure(path) for path in found["RemotePaths"] if not path["IsStandby"]]
     return failures[0] if failures and all(failures) else None
 
 

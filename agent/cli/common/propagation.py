@@ -11,7 +11,7 @@ from agent.cli.common.client import FIRST_CLIENT, Api, CallFailed
 from agent.cli.common.flags import Duration, F, WaitOption
 from agent.cli.common.output import printable
 from agent.common.http.api_client import is_filtered
-from mesh.errors import Code, format_list
+from mesh.errors import format_list
 
 UNCONFIRMED_STATUS: Final = 3  # some commands use 2 to report a result
 _WAIT_S_MAX: Final = 300.0  # the API's limit
@@ -20,7 +20,6 @@ _NAMED_MAX: Final = 10
 _MESSAGES: Final = {
     "lagging": "Warning: the change is not yet in effect on {}. See `mesh proxy-status`.",
     "rejected": "Warning: this change or an earlier one is not in effect on {}. Run `mesh check` there.",
-    "too old": "Note: the change is not confirmed, because an earlier release runs on {}. Upgrade it.",
     "down": "Warning: the agent is down on {}. Proxies that still run there keep the old rules until it returns.",
 }
 
@@ -81,11 +80,7 @@ def wait_for_proxies(api: Api) -> bool:
         with api.timeout(wait_s + _RESPONSE_S):
             response = api.attempt("GET", "/v1/mesh/propagation", {"timeout": f"{wait_s:f}s"})
     except CallFailed as error:
-        older = {Code.UNKNOWN_ENDPOINT: f"the agent at {api.given_address}", Code.SERVER_TOO_OLD: "a server"}
-        if error.code in older:
-            click.echo(_MESSAGES["too old"].format(older[Code(error.code)]), err=True)
-        else:
-            click.echo(f"Warning: the change is stored, but not confirmed: {error}", err=True)
+        click.echo(f"Warning: the change is stored, but not confirmed: {error}", err=True)
         return False
     result = response.json()
     for line in _describe(

@@ -157,13 +157,13 @@ def _notify() -> None:
     receivers = notifications.stored_receivers()
     examination = Examination(api, clients_check_cluster=False)
     found = sort_findings(examination.run())
-    scope_of = {finding: scope for scope, findings in examination.scopes.items() for finding in findings}
+    scope_of = {finding.shown: scope for scope, findings in examination.scopes.items() for finding in findings}
     problems = []
     for finding in found:
         notifies = finding.check.notifies
         is_strict = receivers.is_strict or notifies == "always"
         if notifies != "never" and is_failure(finding, receivers.accepted, strict=is_strict):
-            scope = scope_of.get(finding, "cluster")  # the finding about failed members may have been rewritten
+            scope = scope_of.get(finding.shown, "cluster")  # the finding about failed members may have been rewritten
             problems.append(notifications.as_problem(finding, finding.title, scope, has_leader=examination.has_leader))
     node, fingerprint = examination.node, examination.fingerprint(time.time())
     try:

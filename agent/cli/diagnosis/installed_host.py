@@ -9,6 +9,7 @@ from pathlib import Path
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.cli.common.installation import CONFIG_DIR, DATA_DIR, UNIT
 from agent.cli.diagnosis.host_findings import check_disk_of
@@ -99,7 +100,7 @@ def _check_without_agent(agent: UnitState) -> Iterator[Finding]:
             stored = msgspec.json.decode(file.read(_EXPIRY_BYTES_MAX), type=dict[str, str])
         stored |= {key: str(float(end) - time.time()) for key, end in stored.items() if key.endswith("_left_s")}
         for finding in check_expiry(AgentSelf({}, {"expiry": stored}), datetime.now(UTC), has_leader=False):
-            yield finding._replace(mend=finding.advice and "start the agent, which renews certificates")
+            yield replace(finding, mend=finding.advice and "start the agent, which renews certificates")
 
 
 def _check_unit(unit: UnitState, effect: str, *, responds: bool, must_be_enabled: bool = True) -> Iterator[Finding]:

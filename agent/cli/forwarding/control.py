@@ -41,12 +41,12 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 
 class Destination(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A `ForwardDestination` of the API. Agents before 0.7.0 send no revocations."""
+    """A `ForwardDestination` of the API."""
 
     instances: tuple[Instance, ...]
     roots: tuple[str, ...]
     unix_time: float
-    revoked: dict[str, int] = {}
+    revoked: dict[str, int]
 
 
 class Denied(CallFailed):
@@ -66,7 +66,7 @@ class ControlPlane:
         self.api = api
         self.name = self.service = service
         self._stored_token = self._stored("token") if api.sends_token(self._stored("token")) else ""
-        self.latest = Destination(instances=(), roots=(), unix_time=0.0)  # of any service
+        self.latest = Destination(instances=(), roots=(), unix_time=0.0, revoked={})  # of any service
         self._roots: tuple[str, ...] = ()
         self._renews_at_s = 0.0  # in the cluster's time, because a laptop's monotonic clock stops while it sleeps
         self._resolved_at_s = time.time()

@@ -136,7 +136,7 @@ class _Forwarder:
             sidecar.tcp.socket.close()
         if is_rejected:
             self._avoided[instance] = trio.current_time() + AVOID_S
-            causes = "the instance is down, or its sidecar is Envoy or older than 0.5.0"
+            causes = "the instance is down, or its sidecar is Envoy"
             raise Unreachable(self._closed("closes every connection", causes))
 
     def _closed(self, what: str, causes: str) -> str:

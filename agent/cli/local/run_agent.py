@@ -43,7 +43,7 @@ def read_configuration(
 ) -> AgentConfig:
     """Load and validate the agent's configuration, including service, check and watch definitions.
 
-    Raise ConfigError if it is invalid. If `lenient` is true, invalid settings that an earlier release accepted produce
+    Raise ConfigError if it is invalid. If `lenient` is true, invalid settings that can be ignored only produce
     warnings, which are stored in the result's `notices`.
     """
     from agent.common.definitions import check_definitions

@@ -97,7 +97,7 @@ def _show_routes(service: str, routes: Routes, sort: str) -> None:
         _print_table(table, table.rows if sort == "worst" else sort_rows(table.rows, sort))
     if routes.missing:
         nodes = printable(", ".join(routes.missing))
-        click.echo(f"Note: routes are missing from agents that timed out or need an upgrade: {nodes}", err=True)
+        click.echo(f"Note: routes are missing from agents that timed out: {nodes}", err=True)
 
 
 @click.command(cls=FreeCommand)

@@ -161,14 +161,7 @@ def restore(*, file: Path, recovery_key: str = "", **_: object) -> None:
     before = api.aside(ACL_MODE)
     response = api.call("PUT", "/v1/snapshot", {"report": ""}, body=data)
     click.echo("Restored snapshot")
-    if response.content.strip():
-        click.echo(access_report(response.json()["Returned"], response.json()["Withheld"]), err=True)
-    else:
-        click.echo(
-            "Warning: this agent or a server runs an earlier release, so the access that is back cannot be listed. "
-            "Check `mesh status` for learning, and `mesh user list`, `mesh acl token list` and `mesh intention list`.",
-            err=True,
-        )
+    click.echo(access_report(response.json()["Returned"], response.json()["Withheld"]), err=True)
     after = api.aside(ACL_MODE)
     if before and isinstance(after, dict) and after != before:
         click.echo(f"This cluster now has the snapshot's ACL mode and tokens. {acl_summary(after)}", err=True)

@@ -79,7 +79,7 @@ def status(*, output_format: str, **_: object) -> None:
         click.echo("Certificates are required: agents without one are rejected.")
     elif waiting:
         click.echo(f"{found['Open']}.")
-        click.echo(f"Not ready: {len(waiting)} agents have no certificate yet. Upgrade the agents shown as plain.")
+        click.echo(f"Not ready: {len(waiting)} agents have no certificate yet. Run `mesh check` on their hosts.")
     else:
         click.echo(f"{found['Open']}.")
     if isinstance(mode := api.aside(ACL_MODE), dict):
@@ -104,9 +104,7 @@ def _format_list(value: Json) -> str:
 def require(*, force: bool, clients_by_token: bool | None = None, **_: object) -> None:
     """Require a certificate from every agent, and reject those without one. `mesh tls prefer` reverts this."""
     clients: dict[str, Json] = {} if clients_by_token is None else {"ClientsByToken": clients_by_token}
-    found = connect().put(TLS, body={"Required": True, "Force": force, **clients})
-    if clients_by_token and not (isinstance(found, dict) and found.get("ClientsByToken")):
-        raise click.ClickException("certificates are required, but -clients-by-token needs upgraded servers")
+    connect().put(TLS, body={"Required": True, "Force": force, **clients})
     click.echo("Agents without a certificate are now rejected. Add new hosts with `mesh join-token create`.")
 
 
@@ -181,7 +179,7 @@ def _print_revoked_tokens(before: list[dict[str, Json]], after: Json, node: str)
             click.echo(f"Join token {token['ID']} is revoked too.{also}")
     if any(fold(node) in _admitted(token) for token in before):
         return
-    for token in rows_of(after):  # servers before 0.5.0 did not record which token admitted a node
+    for token in rows_of(after):  # a stored token may lack the record of the nodes that it admitted
         if fnmatchcase(fold(node), fold(str(token["Node"]))):
             click.echo(
                 f"Join token {token['ID']} still admits hosts. If {node} joined with it or has seen it, run "

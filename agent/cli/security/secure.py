@@ -129,7 +129,7 @@ def _renew(api: Api, renewal: _Renewal, *, self_signed: bool = False) -> None:
 
 @click.command("secure", cls=GoCommand)
 @click.option("-keep-secrets", is_flag=True, help="Do not replace the service CA's root or the gossip keys.")
-@click.option("-enforce", is_flag=True, help="Also enforce ACLs, with default deny. For new clusters.")
+@click.option("-enforce", is_flag=True, help="Also enforce ACLs, with default deny. For a cluster without users yet.")
 @api_flags
 def secure(*, keep_secrets: bool, enforce: bool = False, **_: object) -> None:
     """Harden the cluster: require agent certificates and server join tokens, renew secrets, and turn on ACLs.
@@ -186,11 +186,11 @@ def _require_certified(tls: dict[str, Json]) -> None:
     waiting = uncertified_agents(tls)
     if waiting:
         raise CallFailed(
-            f"{len(waiting)} agents have no certificate yet: {', '.join(waiting[:_NAMES_SHOWN])}. Upgrade them, or "
-            "wait a moment if they have just started, then try again."
+            f"{len(waiting)} agents have no certificate yet: {', '.join(waiting[:_NAMES_SHOWN])}. Wait a moment "
+            "if they have just started, or run `mesh check` there, then try again."
         )
     if not tls["Authority"]:
-        raise CallFailed("the agents have no CA yet. It is created once all servers are upgraded; try again then.")
+        raise CallFailed("the agents have no CA yet. The leader creates it after its election; try again in a moment.")
 
 
 def _may_write(api: Api, resource: str, *, is_expected: bool = False) -> bool:

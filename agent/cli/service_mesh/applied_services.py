@@ -14,7 +14,7 @@ from agent.common.parsing.notices import collect_warnings
 from mesh.model.folders import FOLDER_KEY, NOT_CREATED, mark_of
 
 Definition = dict[str, Json]
-NOT_COMPARED: Final = "replaced"  # the agent is too old to compare a service, or the token may not write it
+NOT_COMPARED: Final = "replaced"  # the token may not write the service
 
 
 def registered_folders(api: Api) -> dict[str, str]:
@@ -70,7 +70,7 @@ def plan_services(
         creator = folder if adopt else registered.get(name, folder)
         body, change = _marked(definition, mark_of(creator, name) if creator else ""), "created"
         if name in registered:
-            response = api.call("POST", "/v1/agent/service-comparison", body=body, accept=(403, 404, 405))
+            response = api.call("POST", "/v1/agent/service-comparison", body=body, accept=(403,))
             change = NOT_COMPARED if not response.is_success else "unchanged" if response.json() else "changed"
         yield name, change, body
         if prune and creator != folder:

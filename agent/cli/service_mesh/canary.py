@@ -81,11 +81,10 @@ class _Canary(NamedTuple):
     registered: str
     protocol: str = ""
     implies_http: bool = False  # the service is HTTP only while this resource exists
-    is_agent_older: bool = False  # it would reject `connections` and `rollout`
 
     def manifest(self, spec: CanarySpec) -> bytes:
         """Return the resource's YAML. Values are JSON, so that a subset such as `1e3` stays a string."""
-        fields = msgspec.to_builtins(replace(spec, rollout=None) if self.is_agent_older else spec)
+        fields = msgspec.to_builtins(spec)
         name, namespace = json.dumps(spec.host.lower()), json.dumps(self.namespace)
         return (
             f"apiVersion: mesh/v1\nkind: Canary\nmetadata:\n  name: {name}\n  namespace: {namespace}\nspec:\n"
@@ -255,8 +254,7 @@ def _begin(api: Api, wanted: _Canary) -> _Canary:
                 f"{spec.host} already has a canary, {known.percent:g} % from {known.old} to "
                 f"{known.new}: finish it, or run {deletion}"
             )
-    is_agent_older = api.attempt("GET", "/v1/mesh/canaries", accept=(404,)).status_code == 404
-    wanted = wanted._replace(spec=spec, is_agent_older=is_agent_older)
+    wanted = wanted._replace(spec=spec)
     wanted, found = _with_protocol(api, wanted, splits_connections=known is not None and known.connections)
     for destination in found.destinations:
         subset = destination.target.rpartition(".")[0]
@@ -296,10 +294,8 @@ def _with_protocol(api: Api, wanted: _Canary, *, splits_connections: bool) -> tu
         response = api.attempt("POST", "/v1/resources/explanation", query, body=body)
         return msgspec.json.decode(response.content, type=_Explanation)
 
-    found = explain(connections=not wanted.is_agent_older)
+    found = explain(connections=True)
     is_http = is_http_like(found.protocol)
-    if wanted.is_agent_older and not is_http:
-        api.fail(f"this agent is too old for a canary of the protocol {found.protocol}; upgrade it")
     if found.protocol == "tcp" and not splits_connections:
         with suppress(ErrorResponse):  # the service declares tcp
             implied = explain(connections=False)
@@ -323,7 +319,7 @@ class _Rollout:
         self._percent = self._written = spec.percent  # the last one that was confirmed, and the last one that was sent
         self._steps = list(map(RolloutStep, [step for step in steps if step >= spec.percent] or steps))
         shift = Shift(spec.old, spec.new, spec.percent, connections=spec.connections)
-        self._analysis = Analysis(shift, limits, LATENCY_BOUNDS_MS, allows_older=canary.protocol == "http")
+        self._analysis = Analysis(shift, limits, LATENCY_BOUNDS_MS)
 
     def run(self) -> None:
         """Send each step's percentage of the traffic to the new version in turn, and evaluate its metrics.
@@ -338,10 +334,6 @@ class _Rollout:
             self._print("resumed", f"{canary.split(self._percent)}; resuming from this step")
         if canary.implies_http:
             self._print("note", f"Note: {spec.host} declares no protocol, so its Canary makes it http", err=True)
-        if canary.protocol == "http" and (older := self._analysis.older_callers):
-            self._print("note", f"Note: the agents of {older} are too old to report gRPC failures", err=True)
-        if older := self._analysis.callers_without_unfinished:
-            self._print("note", f"Note: the agents of {older} are too old to report requests that hang", err=True)
         for number, step in enumerate(self._steps):
             self._move(step.percent, "running")
             self._print("step", canary.split(step.percent))

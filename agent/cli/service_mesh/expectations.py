@@ -1,9 +1,6 @@
 """The check of expectations before `mesh apply` and in `mesh diff`."""
 
 from collections.abc import Mapping, Sequence
-from functools import partial
-
-import click
 
 from agent.cli.common.client import Api, Json, print_warnings
 from agent.cli.common.known_services import warn_unknown
@@ -25,13 +22,7 @@ def require_expectations(
     params = {"folder": pruned_folder, "prune": ""} if pruned_folder else {}
     pruned = pruned_services(api, services, pruned_folder)
     changes: dict[str, Json] = {"Register": [*services], "Deregister": [*pruned]} if services or pruned else {}
-    check = partial(api.call, "POST", "/v1/connect/expectations", params)
-    response = check(body=body | changes, accept=(400, 404, 405))
-    if response.status_code == 400:  # an older agent rejects the fields for services; any other error recurs
-        response = check(body=body)
-        click.echo("Note: the agent checked expectations without the changes to its services; upgrade it", err=True)
-    if not response.is_success:
-        api.fail("the agent is too old to check expectations; upgrade it")
+    response = api.call("POST", "/v1/connect/expectations", params, body=body | changes)
     print_warnings(response)
     names = {name for sentence in expected for name in (*sentence.sources, sentence.destination) if ":" not in name}
     defined = {fold(parse_definition(definition).service.service) for definition in services}

@@ -12,10 +12,10 @@ from mesh.model.destinations import split_label
 from mesh.model.users import is_user_name
 
 
-def print_call_explanation(found: Mapping[str, Any], caller: str, service: str, files: Mapping[str, str]) -> None:
+def print_call_explanation(found: Mapping[str, Any], caller: str, files: Mapping[str, str]) -> None:
     """Print a call between services. `files` has the file of each proposed resource, by its name in lower case."""
-    service = found.get("Service", service)  # older agents do not send it
-    if origin := split_label(found.get("Caller", ""))[1]:
+    service = found["Service"]
+    if origin := split_label(found["Caller"])[1]:
         click.echo(printable(f"{caller} calls {service} from the {origin}, whose routing rules are not known here"))
         click.echo(f"Protocol: {found['Protocol']}.")
         _print_outcome(found, "")
@@ -54,23 +54,23 @@ def print_outdated(found: Outdated | None) -> None:
 
 
 def _print_route(found: Mapping[str, Any], files: Mapping[str, str], proxy: str) -> None:
-    defined_by = [f"{name} ({files[name.lower()]})" if name.lower() in files else name for name in found["SaidBy"]]
+    defined_by = [f"{name} ({files[name.lower()]})" if name.lower() in files else name for name in found["DefinedBy"]]
     rules = f"Routing rules: {', '.join(defined_by)}" if defined_by else "No routing rules apply."
-    if found.get("OtherPorts"):
+    if found["OtherPorts"]:
         numbers = ", ".join(map(str, found["PortNumbers"]))
         called = f"{found['PortName']} ({numbers})" if found["PortName"] and numbers else found["PortName"] or numbers
         click.echo(printable(f"Port: {called}. Other ports: {', '.join(found['OtherPorts'])}."))
-    detected = found.get("DetectedProtocols")
+    detected = found["DetectedProtocols"]
     protocol = f"auto (detected: {', '.join(detected)})" if detected else found["Protocol"]
     click.echo(f"Protocol: {protocol}. {rules}")
-    for one in found["Passed"]:
+    for one in found["Skipped"]:
         click.echo(f"  skipped {one['Rule']}: no match for {'; or '.join(one['Why'])}")
     if found["Action"]:  # a gateway routes no request that it has rejected
         click.echo(f"  {found['Rule'] or 'default route'}: {'; '.join((found['Action'], *found['Extras']))}")
     _print_outcome(found, proxy)
-    for result in found.get("IneffectiveRules", ()):  # older agents do not send it
+    for result in found["IneffectiveRules"]:
         click.echo(printable(f"No effect {result['Place']} ({', '.join(result['Rules'])}): {result['Reason']}."))
-    for problem in found.get("Problems", ()):  # older agents do not send it
+    for problem in found["Problems"]:
         click.echo(printable(f"Problem: {problem}"))
 
 
@@ -78,20 +78,20 @@ def _print_outcome(found: Mapping[str, Any], proxy: str) -> None:
     for one in found["Destinations"]:
         instances = ", ".join(map(_instance, one["Instances"])) or "no instances"
         click.echo(printable(f"    {one['Percent']:g} % to {one['Target']}: {instances}"))
-        sent = one.get("Request")  # older agents send neither this nor Responses
+        sent = one["Request"]
         if sent and any(name.startswith("x-envoy-original-") for name in sent["Headers"]):
             click.echo(printable(f"      sent as {sent['Host']}{sent['Path']}"))
-    for one in found.get("Responses", ()):
+    for one in found["Responses"]:
         where = f", location {one['Headers']['location']}" if "location" in one["Headers"] else ""
         click.echo(printable(f"{proxy} responds to {one['Percent']:g} % with {one['Status']}{where}."))
-    for path in found.get("RemotePaths", ()):
+    for path in found["RemotePaths"]:
         _print_path(path)
     failure = failing_hop(found)
     if failure is not None and failure.hop != "authorization":
         click.echo(printable(f"{failure.service} fails at the hop `{failure.hop}`: {failure.text}."))
-    elif found["Destinations"] or not found.get("Responses"):
+    elif found["Destinations"] or not found["Responses"]:
         click.echo(printable(_decision(found)))
-    for bypass in found.get("Bypasses", ()):
+    for bypass in found["Bypasses"]:
         if bypass not in found["Reason"]:
             click.echo(printable(f"But {bypass}."))
 
@@ -110,21 +110,21 @@ def _print_path(path: Mapping[str, Any]) -> None:
 
 def _decision(found: Mapping[str, Any]) -> str:
     """Format the authorization result of `mesh explain`: allowed or denied, and by which intention or policy."""
-    if not found.get("Enforced", True):
+    if not found["Enforced"]:
         return f"Not enforced: {found['Reason']}."
-    if found.get("Status") == 0:
+    if found["Status"] == 0:
         return f"The decision is not shown: {found['DecidedBy']}"
-    is_closed = found["Protocol"] in ("tcp", "tls") or found.get("ClosedByCaller")
-    effect = "connection closed" if is_closed else found.get("Status", 403)
+    is_closed = found["Protocol"] in ("tcp", "tls") or found["ClosedByCaller"]
+    effect = "connection closed" if is_closed else found["Status"]
     result = "Allowed" if found["Allowed"] else f"Denied ({effect})"
-    return f"{result}: {found.get('Reason') or found['DecidedBy']}."  # older agents send no Reason
+    return f"{result}: {found['Reason'] or found['DecidedBy']}."
 
 
 def _instance(given: Mapping[str, Any]) -> str:
     """Format a service instance for `mesh explain`: its name, its address, and its state in the caller's sidecars."""
     reason = f" ({given['Reason']})" if given["Reason"] else ""
     by = f" by sidecars on {', '.join(given['Hosts'])}" if given["Hosts"] else ""
-    failover = " (failover)" if given.get("Priority") else ""
+    failover = " (failover)" if given["Priority"] else ""
     place = " ".join(dict.fromkeys((given["Instance"], given["Address"])))  # an external endpoint has no other name
     if given["Instance"].endswith(f" {given['Address']}"):  # its name ends in the address of its mesh gateway
         place = given["Instance"]

@@ -291,8 +291,8 @@ def _report(api: Api, service_id: str) -> None:
             api.fail(f"gateway {service_id} is not serving. It stays registered and retries until you use -stop")
         return
     api.fail(
-        f"gateway {service_id} is registered, but has not started within {WAIT_S:g} s. Its agent needs a leader, and "
-        "a release that runs gateways; see `mesh check`"
+        f"gateway {service_id} is registered, but has not started within {WAIT_S:g} s. Its agent needs a leader; "
+        "see `mesh check`"
     )
 
 

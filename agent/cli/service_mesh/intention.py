@@ -212,7 +212,7 @@ def check(*, source: str, destination: str, output_format: str = "pretty", **_: 
     else:
         click.echo("Allowed" if is_allowed else "Denied")
     if not is_allowed:
-        with suppress(CallFailed):  # older agents lack the route
+        with suppress(CallFailed):  # the note is optional
             (column,) = api.attempt(
                 "POST", "/v1/connect/matrix", body={"Sources": [], "Destinations": [destination]}
             ).json()
@@ -220,7 +220,7 @@ def check(*, source: str, destination: str, output_format: str = "pretty", **_: 
                 click.echo(printable(f"Note: {column['Bypass']}"), err=True)
     found = _explanation(api, params)
     if found.get("Status") and found["Allowed"] != is_allowed:
-        reason = found.get("Reason") or found["DecidedBy"]  # older agents send no Reason
+        reason = found["Reason"] or found["DecidedBy"]
         result = f"a request for / is {'allowed' if found['Allowed'] else 'denied'}: {reason}"
         click.echo(f"Note: only intentions were checked; {result}. `mesh explain` checks other requests", err=True)
     is_reachable = any(one["Instances"] for one in found.get("Destinations", ()))
@@ -385,8 +385,7 @@ def dry_run(
         report = dry_run_manifests(api, manifests, params)
     else:
         report = api.put(f"{_PATH}/dry-run", params, body=read_value(api, file) if file else [])
-    if not isinstance(report, dict):
-        api.fail("unexpected response from the agent; check that it is not older than this command")
+    assert isinstance(report, dict)
     if output_format == "json":
         print_json(report)
     else:

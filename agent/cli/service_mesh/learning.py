@@ -51,8 +51,7 @@ def _scopes(services: Sequence[str], project: str, namespace: str) -> list[str]:
 
 
 def _read(api: Api, path: str, params: dict[str, Any] | None = None) -> Any:  # noqa: ANN401
-    found = api.get_or_none(path, params)
-    return api.fail("the agent is too old for this command; upgrade it") if found is None else found
+    return api.get(path, params)
 
 
 def _warn(text: str) -> None:

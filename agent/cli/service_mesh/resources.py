@@ -141,11 +141,11 @@ def apply(
     if expected and warn_only:
         api.fail("-warn-only cannot be combined with expectations, because a skipped part could break one")
     require_expectations(api, expected, _body(reading), services, folder if prune else "")
-    result: Json = {"Resources": [], "UnservedRoutes": 0}
+    result: Json = {"Resources": []}
     if reading.accepted or prune:
         switches = {"warn-only": warn_only, "dry-run": dry_run, "prune": prune, "adopt": adopt, "check-routes": True}
         flags = {name: "" for name, given in switches.items() if given} | ({"folder": folder} if folder else {})
-        result = _apply_resources(api, reading, flags, needs_folder=prune or adopt)
+        result = _apply_resources(api, reading, flags)
     apply_services(api, plan_services(api, services, folder=folder, prune=prune, adopt=adopt), dry_run=dry_run)
     try:
         _print_unserved(api, reading, result, strict=strict)
@@ -158,10 +158,6 @@ def apply(
 def _print_unserved(api: Api, reading: Reading, result: Json, *, strict: bool = False) -> None:
     """Print the number of routes that are rejected or cannot be served. With `strict`, exit if there are any."""
     assert isinstance(result, dict)
-    if "UnservedRoutes" not in result:
-        if strict:
-            api.fail("the agent is too old to check the routes for -strict; upgrade it")
-        return
     names = [_name(row) for row in _objects(result["Resources"]) if row.get("Unserved")]
     names += (one.subject for one in reading.faults if one.subject.partition(" ")[0].lower().endswith(_ROUTE_ENDINGS))
     names = list(dict.fromkeys(names))
@@ -193,9 +189,7 @@ def _folder(api: Api, files: Sequence[str], namespace: str, *, is_needed: bool, 
     return f"{found}.{namespace}" if found and namespace else found
 
 
-def _apply_resources(api: Api, reading: Reading, flags: dict[str, str], *, needs_folder: bool) -> Json:
-    if needs_folder and "Folder" not in api.call("PUT", "/v1/resources", {"dry-run": "", "folder": "any"}).json():
-        api.fail("nothing was applied, because the agent is too old for -prune and -adopt; upgrade it")
+def _apply_resources(api: Api, reading: Reading, flags: dict[str, str]) -> Json:
     result, dry_run = _put(api, reading, flags), "dry-run" in flags
     if isinstance(result, dict) and not dry_run:
         add_statuses(api, _objects(result["Resources"]))
@@ -307,12 +301,7 @@ def _planned(
     """Yield the rows of the plan. Without `prune` in the flags, print a note for each deletion that it would add."""
     folder = flags.get("folder", "")
     params = flags | ({"prune": ""} if folder else {})
-    response = api.call("POST", "/v1/resources/plan", params, body=_body(reading), accept=(404, 405))
-    if response.is_success:
-        rows = response.json()
-    else:
-        click.echo("Note: the agent is too old to show changed lines, or the effect of deletions; upgrade it", err=True)
-        rows = cast(dict[str, Any], _put(api, reading, flags | {"dry-run": ""}))["Resources"]
+    rows = api.call("POST", "/v1/resources/plan", params, body=_body(reading)).json()
     planned = plan_services(api, services, folder=folder, prune=bool(folder), adopt="adopt" in flags)
     for row in (*rows, *({"Kind": "service", "Name": name, "Change": change} for name, change, _ in planned)):
         if row["Change"] == NOT_COMPARED:
@@ -374,10 +363,7 @@ def dry_run_manifests(api: Api, files: Sequence[str], params: Mapping[str, str])
 
 
 def _dry_run(api: Api, reading: Reading, params: Mapping[str, str]) -> Json:
-    response = api.attempt("POST", "/v1/resources/dry-run", params, body=_body(reading), accept=(404, 405))
-    if not response.is_success:
-        raise CallFailed("the agent is too old for a dry run of manifests; upgrade it")
-    return cast(Json, response.json())
+    return cast(Json, api.attempt("POST", "/v1/resources/dry-run", params, body=_body(reading)).json())
 
 
 @click.command(cls=FreeCommand)
@@ -576,8 +562,6 @@ def explain(
         name: value for name, value in (("port", port), ("sni", sni), ("url", url), ("client", client)) if value
     }
     found = api.call("POST", "/v1/resources/explanation", query_params, body=_body(reading)).json()
-    if (port or sni) and "PortName" not in found:
-        api.fail("the agent is too old to explain -port and -sni; upgrade it")
     outdated = None if files else _outdated_connections(api, found, is_url=bool(url))
     if failing := _failing_instances(api, found):
         found["FailingInstances"] = failing
@@ -590,12 +574,12 @@ def explain(
         print_failing_instances(found)
         print_outdated(outdated)
         return
-    print_call_explanation(found, caller, service, files_by_name)
+    print_call_explanation(found, caller, files_by_name)
     print_failing_instances(found)
     print_outdated(outdated)
     is_reachable = any(one["Instances"] for one in found["Destinations"])
-    unknown = [] if found["Listeners"] else [found.get("Caller", caller)]
-    is_remote = bool(found.get("RemotePaths")) and is_local(caller)  # the hops have described the service
+    unknown = [] if found["Listeners"] else [found["Caller"]]
+    is_remote = bool(found["RemotePaths"]) and is_local(caller)  # the hops have described the service
     names = unknown if is_reachable or is_remote else [*unknown, service]
     warn_unknown(api, [name for name in names if is_local(name)], has_namespaces=True)
 
@@ -604,14 +588,14 @@ def _failing_instances(api: Api, explanation: Mapping[str, Any]) -> list[Mapping
     """Return the explained call's instances at which calls fail now, if that is known."""
     reached = {instance["Instance"] for one in explanation["Destinations"] for instance in one["Instances"]}
     response = api.aside("/v1/mesh/traffic") if reached else None
-    failing: Any = response.get("FailingInstances", ()) if isinstance(response, dict) else ()  # older agents lack it
+    failing: Any = response["FailingInstances"] if isinstance(response, dict) else ()
     return [one for one in failing if one["Instance"] in reached]
 
 
 def _outdated_connections(api: Api, explanation: Mapping[str, Any], *, is_url: bool) -> Outdated | None:
     """Return the connections of the explained caller and service that use an old protocol or route, if known."""
-    caller = explanation.get("Caller", "")
-    name = caller if is_url else split_label(explanation.get("Service", ""))[0]
+    caller = explanation["Caller"]
+    name = caller if is_url else split_label(explanation["Service"])[0]
     response = api.aside(f"/v1/connect/outdated/{quote(name, safe='')}") if name else None
     return None if response is None else msgspec.convert(response, Outdated).between(caller, name)
 
@@ -831,7 +815,7 @@ def _to_yaml(value: object) -> str:
 
 
 def add_statuses(api: Api, rows: Iterable[dict[str, Any]]) -> None:
-    """Add `Status` to each row that has one, and a note for each of its problems. Older agents report none."""
+    """Add `Status` to each row that has one, and a note for each of its problems."""
     wanted = [row for row in rows if row["Kind"].lower().endswith(_KIND_ENDINGS)]
     statuses = cast(list[dict[str, Any]], (api.aside("/v1/gateways") if wanted else None) or [])
     by_key = {_key(one): one for one in statuses}

@@ -202,7 +202,7 @@ class Arrivals:
             return closed.with_remark("Envoy closes the connection; for a 403, set the service's protocol to http")
         if not self._from_gateway:
             return closed.with_remark("the connection is closed")
-        return denial.with_remark("the protocol is tcp, so an Envoy or an agent before 0.4.0 there causes 503 instead")
+        return denial.with_remark("the protocol is tcp, so an Envoy there causes 503 instead")
 
 
 def _is_envoy(row: ServiceHealth | None) -> bool:

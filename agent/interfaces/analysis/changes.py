@@ -123,7 +123,9 @@ def _describe_service(service: str, config: EffectiveConfig, datacenter: str) ->
 
 
 def _general_settings(config: EffectiveConfig) -> ProxySettings:
-    return ProxySettings({key: one.value for key, one in general_settings(config.entries).items()})
+    """Return the mesh-wide settings, with the protocol `tcp`, which `general_settings` leaves out."""
+    settings = {key: setting.value for key, setting in general_settings(config.entries).items()}
+    return ProxySettings({ProxySettings.protocol.key: "tcp", **settings})
 
 
 def _describe_defaults(protocol: str, general: ProxySettings, *, has_timeout: bool = False) -> Iterator[str]:

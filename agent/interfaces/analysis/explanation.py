@@ -234,7 +234,7 @@ async def explain(
     await located.read_registered(registered_services(for_caller(chain, caller.labels)))
     rows = located.instances.get(label, ()) if is_local(label) else ()
     inputs = UpstreamInputs(chain, followed, located.registered, rows)
-    called = CalledPort(label, asked.port, caller.instances, inputs, here, config)
+    called = CalledPort(label, asked.port, caller.instances, inputs, here)
     listeners = tuple(dict.fromkeys(_listeners(label, caller.instances, config, called)))
     if not _is_known(label, chain, located) and (host := _external_host(label, called, here)) is not None:
         _config, chain = await _compile(host.label, applied | new, caller, located, remote.inputs, datacenter)
@@ -488,13 +488,7 @@ class CalledPort:
     """One port of the service `label`. `wanted` is its name or number, or empty if the caller's upstreams decide."""
 
     def __init__(
-        self,
-        label: str,
-        wanted: str,
-        callers: Sequence[ServiceHealth],
-        facts: UpstreamInputs,
-        here: CallerContext,
-        config: EffectiveConfig | None = None,
+        self, label: str, wanted: str, callers: Sequence[ServiceHealth], facts: UpstreamInputs, here: CallerContext
     ) -> None:
         assert facts.chain is not None
         self._label, self._chain, self._inputs, self._here = label, facts.chain, facts, here

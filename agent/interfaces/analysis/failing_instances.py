@@ -120,7 +120,7 @@ def _without_denials(one: InstanceMetrics) -> InstanceMetrics:
 
 
 def _is_failing(one: InstanceMetrics) -> bool:
-    # Callers stop using a frozen instance after a few calls. Those of 0.5.0 also eject an instance for being slow.
+    # Callers stop using a frozen instance after a few calls. An ejection for being slow is no failure.
     if one.ejection not in ("", "slow") or (one.unanswered_s and STALLED in one.failures):
         return True
     if not one.succeeded and one.failures.get(UNREACHABLE, 0) + one.failures.get(SLOW_HANDSHAKE, 0) >= _CONNECTS_MIN:

@@ -151,7 +151,7 @@ def describe_suspect(
         "no server returned its recent changes": changes is None,
         "the health and the hosts of its upstreams could not be read": not has_catalog,
         "your token may not read all of its upstreams": not authorizer.allows_all("service", "read"),
-        "some agents reported no metrics, or are too old to report what is normal": not is_complete,
+        "some agents reported no metrics": not is_complete,
         "its own calls are counted in another cluster": not is_local(suspect.service),
     }
     load = f", at {suspect.load_factor:.0f} times its normal load" if suspect.load_factor >= _LOAD_FACTOR_MIN else ""
@@ -229,7 +229,7 @@ def _where(suspect: Suspect, instances: Sequence[InstanceMetrics]) -> str:
 
 
 def _changes(suspect: Suspect, changes: Sequence[Change], authorizer: AclAuthorizer) -> Iterator[SuspectChange]:
-    """Yield the changes near the onset, without a new cluster's defaults, and with one line for a node's deployment."""
+    """Yield the changes near the onset, without the creation of cluster-defaults, with one line per deployment."""
     own = [change for change in changes if concerns(change, suspect.service) and may_see(authorizer, change)]
     founded_s = {c.at_s for c in own if (c.entry[0], c.text) == ("cluster-defaults", "created")}
     near = [change for change in own if -CHANGES_BEFORE_S <= change.at_s - suspect.since_s <= CHANGES_AFTER_S]

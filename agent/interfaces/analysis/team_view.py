@@ -4,6 +4,8 @@ from collections.abc import Iterable, Mapping
 from itertools import product
 from typing import Final, cast
 
+from msgspec.structs import replace
+
 from agent.cluster.state.backend import Backend
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.gateway_state import GatewayState
@@ -75,7 +77,7 @@ def team_findings(findings: Iterable[Finding], rights: AclAuthorizer, state: Gat
         return cause.type != "node" or rights.actual.allows("node", "read", cause.name)
 
     return tuple(
-        finding._replace(text=text, objects=tuple(filter(is_readable, finding.objects)))
+        replace(finding, text=text, objects=tuple(filter(is_readable, finding.objects)))
         for finding, text in zip(own, texts, strict=True)
     )
 

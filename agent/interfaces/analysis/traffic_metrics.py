@@ -213,8 +213,8 @@ class Traffic(msgspec.Struct, rename="pascal", frozen=True):
     missing: tuple[str, ...]
     edges: tuple[EdgeRow, ...]
     services: tuple[ServiceRow, ...]
-    silent: tuple[Silent, ...] = ()  # older agents omit this field
-    failing_instances: tuple[InstanceRow, ...] = ()  # and these
+    silent: tuple[Silent, ...] = ()
+    failing_instances: tuple[InstanceRow, ...] = ()
     slow_instances: tuple[InstanceRow, ...] = ()
     export_failures: tuple[ExportFailure, ...] = ()
     suspects: tuple[SuspectRow, ...] = ()

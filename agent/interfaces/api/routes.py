@@ -24,6 +24,7 @@ from agent.common.rpc.calls import (
     ConfigureCaCall,
     EdgesGatherCall,
     EdgesGathered,
+    JournalCall,
     OlderAgentsCall,
     OperatorCall,
     PlacesCall,
@@ -64,7 +65,6 @@ from agent.interfaces.api.discovery.coordinates import CoordinatesApi
 from agent.interfaces.api.discovery.health import HealthApi
 from agent.interfaces.api.discovery.internal_ui import InternalUiApi
 from agent.interfaces.api.discovery.prepared_queries import PreparedQueriesApi
-from agent.interfaces.api.discovery.summaries import journal_of, read_summary
 from agent.interfaces.api.discovery.virtual_ips import VirtualIpsApi
 from agent.interfaces.api.local.agent_api import AgentApi
 from agent.interfaces.api.local.connect import AgentConnectApi
@@ -126,14 +126,12 @@ from mesh.acl.usage import UsageRecord
 from mesh.agent_levels import OlderAgents
 from mesh.model.acl import Mode
 from mesh.model.catalog import Service
-from mesh.model.query import ReadOptions
+from mesh.model.query import GetCatalogSummary, ReadOptions
 from mesh.model.summary import CatalogSummary
 from mesh.traffic_metrics.report import MetricsRequest
 
 if TYPE_CHECKING:
     from agent.server.server import ServerCluster
-
-TRAFFIC_METRICS_SINCE_S = 1.0  # older agents treat a traffic metrics request as an edges request with this window
 
 
 def _is_lookup(route: Route) -> bool:
@@ -484,13 +482,13 @@ class Api:
 
     def _views(self, backend: Datacenter, datacenter: str) -> tuple[Route, ...]:
         """Build the dashboard routes: overview, traffic and history."""
-        journal = Shared(partial(journal_of, backend))
+        journal = Shared(partial(backend.ask, JournalCall()))
 
         def signals(requested: MetricsRequest) -> Awaitable[EdgesGathered]:
-            return backend.ask(EdgesGatherCall(TRAFFIC_METRICS_SINCE_S, signals=requested))
+            return backend.ask(EdgesGatherCall(0.0, signals=requested))
 
         async def read_catalog(request: ApiRequest) -> CatalogSummary:
-            return (await read_summary(backend.on_behalf(request.token), ReadOptions())).value
+            return (await backend.on_behalf(request.token).read(GetCatalogSummary(), ReadOptions())).value
 
         remote_security = Shared(partial(security_of, backend))
 

@@ -202,7 +202,7 @@ def test_a_snapshot_that_no_agent_accepts_is_not_read(tmp_path):
     assert "a.snap: larger than" in CliRunner().invoke(restore, [file.name]).output
 
 
-def test_days_are_stored_as_hours_which_earlier_releases_can_read(tmp_path):
+def test_days_are_stored_as_hours(tmp_path):
     assert [*map(without_days, ("90d", "1.5d", "1d30m", "1day", "5s"))] == ["2160h", "36h", "24h30m", "1day", "5s"]
     assert canonical({"leaf_cert_ttl": "3d"}) == {"LeafCertTTL": "72h"}
     text = RULE + "  trafficPolicy: {outlierDetection: {interval: 1d}}"

@@ -35,6 +35,7 @@ from agent.interfaces.analysis.checks.cluster import (
 )
 from agent.interfaces.analysis.examination.run import certificate_end
 from agent.interfaces.analysis.traffic_metrics import ServiceRow, Silent, Traffic
+from mesh.causes import Cause
 from tests.support.host.loopback import free_ports
 
 GIB = 2**30
@@ -191,7 +192,7 @@ def test_a_host_without_an_agent_gets_local_checks(tmp_path) -> None:
 
 
 def test_an_external_proxy_without_envoy_is_advised_to_start_one_or_to_give_it_back():
-    (finding,) = cluster.check_proxies(Proxies((Problem("web-sidecar-proxy", NOT_CONNECTED),)))
+    (finding,) = cluster.check_proxies(Proxies((Problem("web-sidecar-proxy", NOT_CONNECTED, cause=Cause.NO_ENVOY),)))
     assert "`mesh connect envoy -proxy-id web-sidecar-proxy`" in finding.mend
     assert "-release" in finding.mend
 
@@ -199,8 +200,9 @@ def test_an_external_proxy_without_envoy_is_advised_to_start_one_or_to_give_it_b
 @pytest.mark.parametrize(("node", "is_cause"), [("n1", True), ("n2", False)])
 def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, is_cause):
     why = "check 'Connect Sidecar Listening' on n1: TCP connect 10.0.0.1:21000: Connection refused"
-    local = (Problem("web-sidecar-proxy", NOT_CONNECTED, "web"),)
-    (finding,) = cluster.check_services(Overview((Service("web", 1, 1, why),)), local, node)
+    local = (Problem("web-sidecar-proxy", NOT_CONNECTED, "web", Cause.NO_ENVOY),)
+    service = Service("web", 1, 1, why, failing_check="Connect Sidecar Listening", failing_node="n1")
+    (finding,) = cluster.check_services(Overview((service,)), local, node)
     assert finding.mend.startswith("no Envoy is connected for the external proxy web-sidecar-proxy") == is_cause
     assert ("`mesh check` on that node" in finding.mend) != is_cause
 
@@ -216,16 +218,13 @@ def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, 
     ],
 )
 def test_the_fix_follows_the_failing_check_and_not_its_output(name, fix):
-    older = Service("web", 1, 1, f"1 of 1 instances critical: check '{name}' on n1: check 'Node Maintenance Mode' on x")
-    current = Service("web", 1, 1, "reworded", failing_check=name, failing_node="n1")
-    assert [one.mend.endswith(fix) for one in cluster.check_services(Overview((older, current)))] == [True, True]
+    service = Service("web", 1, 1, "check 'Node Maintenance Mode' on x", failing_check=name, failing_node="n1")
+    assert [one.mend.endswith(fix) for one in cluster.check_services(Overview((service,)))] == [True]
 
 
-@pytest.mark.parametrize(
-    ("reason", "is_port"), [("port 80: Address already in use", True), ("the previous contents stay in use", False)]
-)
-def test_only_a_port_that_is_in_use_is_reported_as_one(reason, is_port):
-    (finding,) = cluster.check_proxies(Proxies((Problem("web-sidecar-proxy", reason),)))
+@pytest.mark.parametrize(("cause", "is_port"), [(Cause.PORT_IN_USE, True), (Cause.OTHER, False)])
+def test_only_a_port_that_is_in_use_is_reported_as_one(cause, is_port):
+    (finding,) = cluster.check_proxies(Proxies((Problem("web-sidecar-proxy", "already in use", cause=cause),)))
     assert (finding.level == "failure", "stop the program" in finding.mend) == (is_port, is_port)
 
 

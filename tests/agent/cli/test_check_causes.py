@@ -17,6 +17,7 @@ from agent.interfaces.analysis.checks.pod_network import CatalogInstance
 from agent.interfaces.analysis.checks.servers import check_raft_membership
 from agent.interfaces.analysis.checks.traffic import Call, ExternalCalls, ObservedEgress, check_egress, check_traffic
 from agent.interfaces.analysis.traffic_metrics import EdgeRow, InstanceRow, Silent, Traffic
+from mesh.findings import kinds
 
 ALIVE, FAILED = 1, 4
 CLIENT = Member("c1", ALIVE, {"role": "node"})
@@ -35,8 +36,8 @@ def own(**join: str) -> AgentSelf:
 @pytest.mark.parametrize(
     ("agent", "members", "leader", "cause", "fix"),
     [
-        (own(last_error="no installed gossip key can decrypt"), [server("s1")], "", "gossip key differs", "encrypt"),
-        (own(last_error="part of wrong datacenter 'dc1'"), [CLIENT], None, "another datacenter", "datacenter"),
+        (own(last_error="x", cause="gossip_key"), [server("s1")], "", "gossip key differs", "encrypt"),
+        (own(last_error="x", cause="wrong_datacenter"), [CLIENT], None, "another datacenter", "datacenter"),
         (own(last_error="10.0.0.1:8301: Connection refused"), [CLIENT], None, "Connection refused", "retry_join"),
         (own(name_taken="true"), [CLIENT, server("s1")], "s1", "another node has its name", "node_name"),
         (own(), [server("s1", id="x"), server("s2", id="x")], "s1", "s1, s2 have the same node ID", "node-id"),
@@ -115,7 +116,12 @@ def diagnosed(
         ("plain", {"gateways": ["ill", "db"]}, "(from web)", "mesh tap"),
         ("destination", {"gateways": ["db"]}, "(from web)", "mesh tap"),
         ("db.example", {}, "100 of 100 calls failed in the last 60 s (from web)", "mesh tap"),
-        ("api", {"analysis": [Analyzed("no-instance", "api", "v2 is empty", "add one")]}, "v2 is empty", "add one"),
+        (
+            "api",
+            {"analysis": [Analyzed("no-instance", "api", "v2 is empty", "add one", "", ())]},
+            "v2 is empty",
+            "add one",
+        ),
         ("api", {"outbound": [Call("outbound", 504, "URX,UT")]}, "time out", "mesh explain -from web -to api"),
         ("api", {"outbound": [Call("outbound", 0, "UF,URX", "10.0.0.1:21000")]}, "10.0.0.1:21000", "mesh check"),
         (
@@ -158,7 +164,8 @@ def test_the_metrics_name_a_cause_without_live_calls(counted, cause, fix):
 @pytest.mark.parametrize(("instances", "level"), [(1, "failure"), (2, "warning")])
 def test_a_failed_host_precedes_the_services_that_fail_with_it(instances, level):
     why = f"1 of {instances} instances critical: check 'Serf Health Status' on b: Agent not live or unreachable"
-    overview = Overview(tuple(Service(name, 1, instances, why) for name in ("api", "db")))
+    failing = {"failing_check": "Serf Health Status", "failing_node": "b"}
+    overview = Overview(tuple(Service(name, 1, instances, why, **failing) for name in ("api", "db")))
     members = [CLIENT, Member("a", FAILED, {}), Member("b", FAILED, {})]
     found = cluster.with_node_outages([*cluster.check_members(members), *cluster.check_services(overview)])
     host, api, db, *_ = sort_findings(found)
@@ -253,12 +260,12 @@ def test_a_live_server_that_is_not_in_raft_is_named():
 
 def test_failures_precede_faults_and_faults_precede_advice():
     order = [
-        Finding("cluster", "leader", "failure", ""),
-        Finding("services", "api", "failure", ""),
-        Finding("services", "db", "warning", ""),
-        Finding("access", "callers", "warning", ""),
-        Finding("agent", "host", "unknown", ""),
-        Finding("host", "clock", "well", ""),
+        Finding.of(kinds.NO_LEADER, ""),
+        Finding.of(kinds.CALLS_FAIL, "", name="api", level="failure"),
+        Finding.of(kinds.CALLS_FAIL, "", name="db"),
+        Finding.of(kinds.ACLS_OFF, ""),
+        Finding.of(kinds.QUERY_FAILED, "", name="host", group="agent"),
+        Finding.of(kinds.HOST_CLOCK_OK, ""),
     ]
     assert sort_findings(reversed(order)) == order
 
@@ -340,9 +347,9 @@ def test_one_denied_essential_check_is_tolerated_but_not_two():
         (200, "[]", []),
     ],
 )
-def test_a_query_that_older_agents_lack_is_reported_only_if_it_is_denied(status, body, texts):
-    found = responding(status, body).read_if_supported("cluster", "/v1/peerings", list)
-    assert list(found) == [Finding("cluster", "peerings", "unknown", text) for text in texts]
+def test_a_query_for_details_is_reported_only_if_it_is_denied(status, body, texts):
+    found = responding(status, body).read_if_available("cluster", "/v1/peerings", list)
+    assert [finding.shown for finding in found] == [("cluster", "peerings", "unknown", text, "") for text in texts]
 
 
 def test_a_token_that_only_the_agent_knows_limits_the_checks_without_a_failure():

@@ -119,8 +119,8 @@ def test_check_makes_no_call_that_needs_a_leader_when_there_is_none() -> None:
     assert "cannot be checked without a leader" in result.stdout
 
 
-def test_an_older_agent_without_an_endpoint_gets_upgrade_advice() -> None:
-    class Older(http.server.BaseHTTPRequestHandler):
+def test_an_unknown_endpoint_gets_advice() -> None:
+    class Consul(http.server.BaseHTTPRequestHandler):
         def do_GET(self) -> None:
             text = b"Invalid URL path: not a recognized HTTP API endpoint\n"
             self.send_response(404)
@@ -131,12 +131,12 @@ def test_an_older_agent_without_an_endpoint_gets_upgrade_advice() -> None:
         def log_message(self, *_args: object) -> None:
             pass
 
-    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Older) as server:
+    with http.server.ThreadingHTTPServer(("127.0.0.1", 0), Consul) as server:
         threading.Thread(target=server.serve_forever).start()
         result = CliRunner().invoke(cli, ["acl", "mode", f"-http-addr=127.0.0.1:{server.server_port}"])
         server.shutdown()
     assert result.exit_code == 1
-    assert "an older version of Mesh" in result.output
+    assert "runs Consul, or a version of Mesh that lacks this endpoint" in result.output
 
 
 def test_intention_check_exits_with_2_when_the_result_is_unknown() -> None:

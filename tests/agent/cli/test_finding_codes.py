@@ -88,12 +88,6 @@ def test_a_subject_with_the_name_of_a_check_does_not_get_its_settings():
     assert topics == ["c", "s"]
 
 
-def test_a_finding_still_equals_one_that_a_program_for_an_earlier_release_creates():
-    found = cluster.check_acl_mode(cluster.Mode("deny"))
-    released = Finding(*found)
-    assert (released, released.code, released.title) == (found, "", "ACLs")
-
-
 def test_the_fingerprint_changes_with_the_message_about_a_failed_node():
     def run(*, has_last_resort):
         service = cluster.Service("api", 1, 1, "", True, SERF_HEALTH_NAME, "n1", has_last_resort=has_last_resort)
@@ -154,7 +148,7 @@ def test_a_controllers_finding_keeps_its_code_and_object_in_the_catalog(check_id
     )
     row = reported.check("node") | ({"CheckID": check_id} if check_id else {})
     (found,) = check_kubernetes([msgspec.convert(row, StoredFinding)])
-    assert found == ("services", "Pod shop/web", "warning", "text", "fix")
+    assert found.shown == ("services", "Pod shop/web", "warning", "text", "fix")
     assert (found.code, found.objects) == (code, objects)
 
 
@@ -166,6 +160,7 @@ def test_a_controllers_finding_keeps_its_code_and_object_in_the_catalog(check_id
         ("-strict -accept shop-api", 1, "no name of a current finding"),
         ("-accept acls-of", 0, "; did you mean acls-off?"),
         ("-accept shop-api", 0, ""),
+        ("-strict -accept clock -accept older-agent -accept rule-waiting -accept detection-off", 0, ""),
         ("-strict -accept clock -accept shop-api", 0, ""),
         ("-strict -accept acls-off -accept ACLs -accept sandbox", 1, ""),
     ],
@@ -184,16 +179,16 @@ def test_the_name_of_a_current_finding_is_not_reported_as_unmatched(capsys):
     assert not capsys.readouterr().err
 
 
-def test_a_workers_failed_export_has_the_code_of_a_providers_and_keeps_its_released_identity():
+def test_a_workers_failed_export_has_the_code_of_a_providers_and_keeps_its_stored_identity():
     def finding_of(**worker):
         proxies = msgspec.convert({"Problems": [], "Workers": [worker]}, cluster.Proxies)
         (finding,) = cluster.check_proxies(proxies)
         return finding
 
     texts = ["telemetry for http://127.0.0.1:4318/v1/traces is not delivered: Connection refused"]
-    older, current = finding_of(Problems=texts), finding_of(Problems=texts, ExportProblems=texts)
-    assert (older.code, current.code) == ("worker-problem", "export-failed")
-    assert not any(is_failure(current, (name,), strict=True) for name in ("workers", "export-failed"))
-    problems = [as_problem(found, found.title, "agent", has_leader=True) for found in (older, current)]
+    other, export = finding_of(Problems=texts), finding_of(Problems=texts, ExportProblems=texts)
+    assert (other.code, export.code) == ("worker-problem", "export-failed")
+    assert not any(is_failure(export, (name,), strict=True) for name in ("workers", "export-failed"))
+    problems = [as_problem(found, found.title, "agent", has_leader=True) for found in (other, export)]
     assert problems[0].key == problems[1].key
-    assert (problems[1].key, current.check.notifies) == (("agent", "agent", "workers"), "always")
+    assert (problems[1].key, export.check.notifies) == (("agent", "agent", "workers"), "always")

@@ -7,11 +7,10 @@ import pytest
 
 from agent.cli.setup import contents
 from agent.interfaces.analysis.checks import isolation, users
-from agent.interfaces.analysis.checks.cluster import Analyzed, Member
+from agent.interfaces.analysis.checks.cluster import Member
 from mesh.findings.objects import service_ref
 from mesh.model.host_workloads import KIND_KEY
 from mesh.model.users import META_BYTES_MAX
-from tests.support.gateways.ingresses import ingress, ingress_class
 
 NODES = msgspec.convert(
     [
@@ -46,21 +45,6 @@ def test_a_member_is_named_only_if_it_has_not_got_an_address_that_is_in_use():
     advertised = {"A": "192.0.2.1", "b": "192.0.2.1", "c": "192.0.2.9", "new": "192.0.2.3"}
     members = [Member(name=name, status=1, tags={}, addr=address) for name, address in advertised.items()]
     assert [one.name for one in isolation.check_node_addresses(members, NODES)] == ["b", "new"]
-
-
-def test_an_older_host_needs_its_own_check_only_if_it_has_workloads():
-    assert not list(isolation.check_older_hosts({"a"}, NODES))
-    assert next(isolation.check_older_hosts({"a", "c"}, NODES)).text.endswith(" on c")
-
-
-def test_an_auth_url_at_another_namespaces_host_is_named_unless_it_is_shared_or_reported():
-    both = ingress("login", host="gate.test", namespace="auth"), ingress("web", auth_url="http://gate.test/check")
-    (found,) = isolation.check_ingresses(stored(ingress_class(), *both), ())
-    assert found.name == "Ingress default/web"
-    reported = Analyzed("gateway-status", found.name, found.text, "")
-    assert not list(isolation.check_ingresses(stored(ingress_class(), *both), [reported]))
-    sharing = ingress_class(annotations={"mesh/shared-auth-urls": "http://gate.test/check"})
-    assert not list(isolation.check_ingresses(stored(sharing, *both), ()))
 
 
 @pytest.mark.parametrize(("resolved", "count"), [("1", 0), ("2", 1), ("12", 1), ("9", 0)])

@@ -62,7 +62,9 @@ def unreachable(closed: socket.socket) -> Instance:
 async def test_a_failed_instance_is_avoided_only_for_a_while(autojump_clock):
     with socket.socket() as closed:
         instance = unreachable(closed)
-        one = forwarder(0, lambda _: httpx.Response(200, json={"Instances": [], "Roots": [], "UnixTime": -1}))
+        one = forwarder(
+            0, lambda _: httpx.Response(200, json={"Instances": [], "Roots": [], "UnixTime": -1, "Revoked": {}})
+        )
         one._instances = (instance,)
         with pytest.raises(Unreachable):
             await one._connect()

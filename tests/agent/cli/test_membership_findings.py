@@ -19,7 +19,7 @@ NOW = datetime(2030, 1, 1, tzinfo=UTC)
         (-99, -3, 1, False),
         (-6, -5, 18, True),
         (-30, -29, -6, False),
-        (None, None, 1, False),  # from an older leader
+        (None, None, 1, False),  # stored without its times
     ],
 )
 def test_a_join_token_is_reported_while_it_works_long_after_its_last_use(created_h, used_h, expires_h, is_reported):

@@ -11,6 +11,7 @@ from types import SimpleNamespace
 
 import pytest
 from apprise.plugins import jira, opsgenie, pagerduty, signl4
+from msgspec.structs import replace
 
 from agent.cli.diagnosis import notifications
 from agent.cli.diagnosis.chat_services import find_service
@@ -151,7 +152,7 @@ def test_a_hosts_own_problem_has_an_incident_for_each_host_and_cluster(service, 
 
 def test_effects_share_the_incident_of_their_cause_and_get_their_own_if_they_outlast_it(service, hosts):
     cache, caller = failing("cache"), failing("web")
-    hosts.run(3, cache, caller._replace(caused_by="cache"))
+    hosts.run(3, cache, replace(caller, caused_by="cache"))
     hosts.run(1, caller)
     assert len(service.pages) == 1
     hosts.run(1, caller)
@@ -336,7 +337,7 @@ def test_a_holder_that_returns_opens_an_incident_that_was_resolved_in_its_absenc
 def test_a_standing_warning_does_not_hide_that_its_callers_begin_to_fail(service, hosts):
     standing, caller = failing("cache", "warning", kinds.CALLS_DENIED), failing("web", "warning")
     hosts.run(5, standing)
-    hosts.run(4, standing, caller._replace(caused_by="cache"))
+    hosts.run(4, standing, replace(caller, caused_by="cache"))
     assert ["at web" in text for text in service.open.values()] == [True]
 
 
@@ -348,7 +349,7 @@ def test_a_second_problem_with_the_same_code_and_subject_pages(service, hosts):
 
 
 def test_the_effects_of_an_effect_share_the_incident_of_the_first_cause(service, hosts):
-    cache, web = failing("cache")._replace(failed_node="a"), failing("web")._replace(caused_by="cache")
+    cache, web = replace(failing("cache"), failed_node="a"), replace(failing("web"), caused_by="cache")
     hosts.run(3, web, cache, failed("a"))
     assert len(service.pages) == 1
 

@@ -28,12 +28,7 @@ def test_a_proxy_on_another_host_is_named_if_it_is_behind(state, age_s, level):
     assert (found, names.partition(" (")[0], "here" in names) == (level, "web-proxy on c1", False)
 
 
-def test_agents_that_the_servers_cannot_track_are_not_reported_as_current():
-    (found,) = check_updates(ProxyList((), (), untracked_agents=("c1",)))
-    assert (found.level, found.text.partition(":")[0]) == ("unknown", "not checked for c1")
-
-
-def test_a_proxy_that_is_starting_or_has_an_older_agent_is_no_problem():
+def test_a_proxy_that_is_starting_or_has_not_reported_is_no_problem():
     assert problems(proxy("pending", 5), proxy("disconnected", 5), proxy("unknown", None)) == []
 
 

@@ -24,17 +24,17 @@ class Server:
     ("servers", "level", "fix"),
     [
         ([Server("a", alive=False)], "failure", "ports 8300 and 8302"),
-        ([Server("a")], "warning", "upgrade the servers of dc2"),
         ([Server("a", cluster_id="1"), Server("b", cluster_id="2")], "failure", "stop one cluster"),
     ],
 )
 def test_each_problem_of_a_datacenter_has_its_next_step(servers, level, fix):
     problem = import_problem(servers)
-    (found,) = check_remote_clusters([RemoteCluster("dc2", is_peer=False, is_trusted=True, problem=problem)], ())
+    cluster = RemoteCluster("dc2", is_peer=False, is_trusted=True, problem=problem, cause=as_caused(problem).cause)
+    (found,) = check_remote_clusters([cluster], ())
     assert (found.name, found.level) == ("datacenter dc2", level)
     assert problem in found.text
     assert fix in found.mend
-    for text in ("reworded", "an earlier release of different clusters"):
+    for text in ("reworded", "of different clusters"):
         cluster = RemoteCluster("dc2", is_peer=False, is_trusted=True, problem=text, cause=as_caused(problem).cause)
         assert [(one.level, one.mend) for one in check_remote_clusters([cluster], ())] == [(level, found.mend)]
 

@@ -14,7 +14,6 @@ from agent.interfaces.analysis.checks.settings import (
 )
 
 DENY, ALLOW = 'default_intention_policy = "deny"', 'default_intention_policy = "allow"'
-OLDER = None
 
 
 @pytest.fixture
@@ -24,11 +23,10 @@ def members(tmp_path):
     def member(name, settings):
         is_server = name.startswith("s")
         tags = {"role": SERVER_ROLE if is_server else CLIENT_ROLE, VERSION_TAG: "1"}
-        if settings is not OLDER:
-            path = tmp_path / f"{name}.hcl"
-            common = f'server = {str(is_server).lower()}\nbind_addr = "127.0.0.1"\ndata_dir = "{tmp_path}"'
-            path.write_text(f"{common}\n{settings}")
-            tags |= security_tags(load({}, [path]))
+        path = tmp_path / f"{name}.hcl"
+        common = f'server = {str(is_server).lower()}\nbind_addr = "127.0.0.1"\ndata_dir = "{tmp_path}"'
+        path.write_text(f"{common}\n{settings}")
+        tags |= security_tags(load({}, [path]))
         return Member(name, 1, tags)
 
     return lambda **settings: [member(*one) for one in settings.items()]
@@ -38,12 +36,10 @@ def members(tmp_path):
     ("cluster", "settings", "level", "text"),
     [
         ("deny", {"s1": DENY, "c1": "", "c2": DENY}, "", ""),
-        ("allow", {"s1": "", "c1": ALLOW, "c2": OLDER}, "", ""),
+        ("allow", {"s1": "", "c1": ALLOW}, "", ""),
         ("deny", {"s1": DENY, "s2": ALLOW, "c1": ALLOW}, "failure", "it is allow on c1, s2"),
         ("deny", {"s1": DENY, "c1": 'acl { default_policy = "allow" }'}, "failure", "it is allow on c1"),
-        ("deny", {"s1": DENY, "c1": OLDER}, "warning", "the older release on c1 does not inherit"),
         ("allow", {"s1": "", "c1": DENY}, "warning", "the configuration of c1 sets deny"),
-        ("allow", {"s1": DENY, "s2": OLDER}, "warning", "while a server runs an older release"),
     ],
 )
 def test_an_agent_with_another_default_than_the_cluster_is_named(members, cluster, settings, level, text):
@@ -51,12 +47,6 @@ def test_an_agent_with_another_default_than_the_cluster_is_named(members, cluste
     found = list(check_intention_policies(own, members(**settings)))
     assert [one.level for one in found] == level.split()
     assert all(text in one.text and one.mend for one in found)
-
-
-@pytest.mark.parametrize(("policy", "levels"), [("allow", ["failure"]), ("deny", [])])
-def test_the_policy_of_an_older_agent_is_known_on_its_own_host(members, policy, levels):
-    own = AgentSelf({"NodeName": "c1", "DefaultIntentionPolicy": policy}, {})
-    assert [one.level for one in check_intention_policies(own, members(s1=DENY, c1=OLDER))] == levels
 
 
 @pytest.mark.parametrize(
@@ -73,7 +63,7 @@ def test_the_policy_of_an_older_agent_is_known_on_its_own_host(members, policy, 
     ],
 )
 def test_servers_that_disagree_are_named(members, first, second, text):
-    found = list(check_server_settings(members(s1=first, s2=second, s3=OLDER, c1="")))
+    found = list(check_server_settings(members(s1=first, s2=second, c1="")))
     assert [text in one.text for one in found] == ([True] if text else [])
 
 

@@ -11,6 +11,7 @@ from contextlib import closing
 from pathlib import Path
 
 import pytest
+from msgspec.structs import replace
 
 from agent.cli.diagnosis.check import is_failure
 from agent.dataplane.control import Describe
@@ -21,6 +22,7 @@ from agent.interfaces.analysis.checks.finding import Finding
 from agent.system.sandbox.seccomp import MACHINES, NUMBERS, build_filter
 from agent.system.variables import without_credentials
 from mesh.ca import agents
+from mesh.findings import kinds
 from mesh.proxy.sidecar_config import AccessLogConfig, SidecarConfig
 from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import WorkerProcess
@@ -263,7 +265,7 @@ def test_the_filter_applies_where_its_flag_is_rejected(tmp_path):
 
 
 def test_a_strict_check_passes_with_an_accepted_gap():
-    gap = Finding("agent", "sandbox", "warning", "")
+    gap = Finding.of(kinds.SANDBOX_GAP, "")
     assert is_failure(gap, ("clock",), strict=True)
     assert not is_failure(gap, ("sandbox",), strict=True)
-    assert is_failure(Finding("agent", "sandbox", "failure", ""), ("sandbox",), strict=True)
+    assert is_failure(replace(gap, level="failure"), ("sandbox",), strict=True)

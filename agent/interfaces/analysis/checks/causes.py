@@ -4,6 +4,8 @@ from collections.abc import Iterable
 from functools import cached_property
 from itertools import product
 
+from msgspec.structs import replace
+
 from agent.interfaces.analysis.checks.finding import OBJECTS_MAX, Finding
 from mesh.effective.config import EffectiveConfig
 from mesh.findings.objects import ObjectRef, label_ref, source_ref
@@ -96,7 +98,7 @@ class Causes:
         services = [cause for cause in finding.objects if cause.type == "service"]
         for causes in (finding.objects, self.all):
             if own := [cause for cause in causes if cause.type == "resource" and cause.namespace == namespace]:
-                return finding._replace(objects=()).with_objects((*services, *own))
+                return replace(finding, objects=()).with_objects((*services, *own))
         return finding
 
     @cached_property

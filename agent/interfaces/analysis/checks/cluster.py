@@ -6,6 +6,7 @@ from datetime import datetime
 from typing import Any, Final
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.cluster.gossip.servers import SERVER_ROLE
 from agent.interfaces.analysis.checks.finding import Finding, received_finding
@@ -254,7 +255,7 @@ class Worker(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
 class Retained(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     """The state of a worker that accepts no connections, but still has some."""
 
-    version: str = "0.8.0 or earlier"
+    version: str = "unknown"
     connections: int
     drain_reason: str = ""
     seconds_left: int | None = None
@@ -513,8 +514,8 @@ def check_calls(own: AgentSelf) -> Finding:
 def check_policies(rows: Sequence[Analyzed]) -> Iterator[Finding]:
     """Report every problem that `mesh analyze` finds."""
     found = [
-        received_finding(row.code, row.subject, row.text, row.advice)._replace(
-            qualifier=row.qualifier, objects=row.objects
+        replace(
+            received_finding(row.code, row.subject, row.text, row.advice), qualifier=row.qualifier, objects=row.objects
         )
         for row in rows
     ]
@@ -598,7 +599,7 @@ def check_services(overview: Overview, local: Sequence[Problem] = (), node: str 
             down = next((host for name, host in causes if name == check.SERF_HEALTH_NAME), "")
             objects = service_ref(service.name), *node_refs({host for _name, host in causes if host})
             finding = Finding.of(kinds.INSTANCES_CRITICAL, text, fix, *objects, level=level)
-            yield finding._replace(failed_node=down, has_last_resort=service.has_last_resort)
+            yield replace(finding, failed_node=down, has_last_resort=service.has_last_resort)
     if not any(service.critical for service in overview.services):
         yield Finding.of(kinds.SERVICES_OK, f"{len(overview.services)} services, no instance is critical")
 
@@ -644,7 +645,7 @@ def with_node_outages(found: Sequence[Finding]) -> list[Finding]:
     effect = f"as a result, {'; '.join(effects)}"
     fix = f"start the host {node} and its agent, or remove the node permanently: mesh force-leave {node}"
     return [
-        one._replace(level="failure", text=f"{one.text}; {effect}", mend=fix)
+        replace(one, level="failure", text=f"{one.text}; {effect}", mend=fix)
         if one.check is kinds.MEMBERS_FAILED.check and one.level == "warning"
         else one
         for one in found
@@ -671,7 +672,7 @@ def _check_workers(workers: Sequence[Worker]) -> Iterator[Finding]:
     for text in sorted({text for worker in workers for text in worker.problems}):
         kind = kinds.EXPORT_FAILED if text in exports else kinds.WORKER_PROBLEM
         finding = Finding.of(kind, text, "fix the collector, file or listener that this names")
-        yield finding._replace(group="agent", name=kinds.WORKER_PROBLEM.check.name)
+        yield replace(finding, group="agent", name=kinds.WORKER_PROBLEM.check.name)
 
 
 def _check_replaced(workers: Sequence[Retained]) -> Iterator[Finding]:

@@ -6,7 +6,6 @@ from typing import Final
 import msgspec
 
 from agent.cluster.gossip.servers import CLUSTER_TAG, JOIN_TOKEN_ADVICE, REPLICA_TAG, SERVER_ROLE, SUBSCRIPTIONS_TAG
-from agent.common.parsing.error_texts import JOIN_CAUSES, cause_of
 from agent.interfaces.analysis.checks.cluster import AgentSelf, Member, check_leader, list_names
 from agent.interfaces.analysis.checks.finding import Finding
 from mesh.causes import Cause
@@ -16,7 +15,7 @@ from mesh.findings.objects import node_refs
 _ALIVE, _FAILED = 1, 4
 _REASONS_MAX: Final = 3  # of a join, which has one for each address
 # The description of a failed join and its fix, by its cause.
-_JOIN_CAUSES: Final = {
+_JOIN_CAUSES: Final[dict[str | None, tuple[str, str]]] = {
     Cause.GOSSIP_KEY: (
         "its gossip key differs from the cluster's",
         "set `encrypt` to the key that `mesh keyring -list` shows on a member, move serf/*.keyring out of this agent's "
@@ -162,7 +161,7 @@ def _first_reasons(error: str) -> str:
 
 
 def _check_join(error: str, sent: str, *, has_leader: bool) -> Finding:
-    cause, fix = _JOIN_CAUSES[cause_of(error, JOIN_CAUSES, sent=sent)]
+    cause, fix = _JOIN_CAUSES.get(sent, _JOIN_CAUSES[None])
     text = f"this agent cannot join, because {cause} ({_first_reasons(error)})"
     if has_leader:
         text += "; it leads a cluster of its own"

@@ -3,6 +3,8 @@
 from collections.abc import Iterator
 from typing import Final
 
+from msgspec.structs import replace
+
 from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.traffic_metrics import DeniedRow, Traffic
 from mesh.findings import kinds
@@ -24,4 +26,4 @@ def check_denied_requests(traffic: Traffic) -> Iterator[Finding]:
         objects = service_ref(service), *node_refs(row.node for row in (worst, *others))
         level = _LEVELS.get(worst.severity, "warning")
         finding = Finding.of(kinds.API_REQUESTS_DENIED, worst.text + also, worst.fix, *objects, level=level)
-        yield finding._replace(is_suspect=level == "failure" or service in suspects)
+        yield replace(finding, is_suspect=level == "failure" or service in suspects)

@@ -12,7 +12,6 @@ from mesh.errors import ConfigError
 from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
 from mesh.filters.ext_authz.consul import Extension, extensions_of, has_extension
 from mesh.filters.ext_authz.render import provider_label
-from mesh.filters.ext_authz.stored import PROVIDER_SPEC
 from mesh.findings import kinds
 from mesh.findings.objects import ObjectRef, entry_ref, intentions_ref, service_ref
 from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND
@@ -23,6 +22,7 @@ from mesh.resources.document import Document, document_of
 from mesh.resources.gateway_api.backends import backend_references, backend_target
 from mesh.resources.gateway_api.parents import gateway_parents
 from mesh.resources.names import NameScope, matches_any_name
+from mesh.resources.providers import requires_provider
 from mesh.traffic.effective import may_carry_http
 from mesh.traffic.ports import ServicePorts
 
@@ -37,7 +37,7 @@ class ProviderInputs(NamedTuple):
 
 def asks_provider(entry: ConfigEntry) -> bool:
     """Return whether a resource or a config entry requires external authorization."""
-    return PROVIDER_SPEC in entry.body if entry.kind == RESOURCE else has_extension(entry)
+    return requires_provider(document_of(entry)) if entry.kind == RESOURCE else has_extension(entry)
 
 
 def unasked_providers(entries: Iterable[ConfigEntry], workloads: Workloads) -> Iterator[Finding]:

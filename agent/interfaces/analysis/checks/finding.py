@@ -1,7 +1,10 @@
 """The result of a check. `mesh.findings.kinds` declares its kinds."""
 
 from collections.abc import Iterable
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
 
 from mesh.errors import format_list
 from mesh.findings.declaration import Check, FindingKind, Level
@@ -12,13 +15,10 @@ NAMES_MAX = 5  # in one finding about the configuration
 OBJECTS_MAX: Final = 20
 
 _UNDECLARED: Final = Check(group=None)
-_NAMED_CHECKS: Final[dict[tuple[str | None, str], Check]] = {
-    (kind.check.group, kind.check.name): kind.check for kind in KINDS.values()
-}
 
 
-class Finding(NamedTuple):
-    """The result of one check. Create it with `of`. Findings are equal if their first five fields are.
+class Finding(msgspec.Struct, frozen=True, kw_only=True):
+    """The result of one check. Create it with `of`.
 
     `name` is the check, or the service or resource that has the problem. The `level` "well" means OK, and `mend` is the
     suggested fix. `code`, `name` and `qualifier` identify a problem for as long as it lasts.
@@ -28,8 +28,8 @@ class Finding(NamedTuple):
     name: str
     level: Level
     text: str
+    code: str
     mend: str = ""
-    code: str = ""
     failed_node: str = ""  # the node whose outage causes the problem
     has_last_resort: bool = False  # the service still gets the mesh's calls on such a node
     objects: tuple[ObjectRef, ...] = ()  # those that cause it; they can change while it lasts
@@ -56,19 +56,30 @@ class Finding(NamedTuple):
         """
         assert level is None or level in kind.levels, f"{kind.code} does not declare the level {level}"
         name = kind.check.name or name or (str(objects[0]) if objects else "")
-        found = cls(kind.check.group or group, name, level or kind.levels[0], text, fix, kind.code, qualifier=qualifier)
+        found = cls(
+            group=kind.check.group or group,
+            name=name,
+            level=level or kind.levels[0],
+            text=text,
+            code=kind.code,
+            mend=fix,
+            qualifier=qualifier,
+        )
         return found.with_objects(objects)
 
     def with_objects(self, objects: Iterable[ObjectRef]) -> "Finding":
         """Return the finding with further objects."""
-        return self._replace(objects=tuple(dict.fromkeys((*self.objects, *objects)))[:OBJECTS_MAX])
+        return replace(self, objects=tuple(dict.fromkeys((*self.objects, *objects)))[:OBJECTS_MAX])
 
     @property
     def check(self) -> Check:
-        """The check of its kind. Programs for earlier releases create findings without a code."""
-        if kind := KINDS.get(self.code):
-            return kind.check
-        return _NAMED_CHECKS.get((self.group, self.name), _UNDECLARED)
+        """The check of its kind."""
+        return KINDS[self.code].check if self.code in KINDS else _UNDECLARED
+
+    @property
+    def shown(self) -> tuple[str, str, Level, str, str]:
+        """The parts that are printed. Findings with the same parts are repetitions, whatever objects cause them."""
+        return self.group, self.name, self.level, self.text, self.mend
 
     @property
     def title(self) -> str:
@@ -92,10 +103,18 @@ class Finding(NamedTuple):
 
 
 def received_finding(code: str, subject: str, text: str, advice: str, *, group: str = "configuration") -> Finding:
-    """Return a finding that another process has reported. The code of a later release is a warning in `group`."""
+    """Return a finding that another process has reported. An undeclared code is a warning in `group`."""
     if kind := KINDS.get(code):
         return Finding.of(kind, text, advice, name=subject, group=group)
-    return Finding(group, subject, "warning", text, advice, code)
+    return Finding(group=group, name=subject, level="warning", text=text, code=code, mend=advice)
+
+
+def merged(findings: Iterable[Finding]) -> list[Finding]:
+    """Return each finding once, with the objects of its repetitions."""
+    first: dict[object, Finding] = {}
+    for finding in findings:
+        first[finding.shown] = first.get(finding.shown, finding).with_objects(finding.objects)
+    return list(first.values())
 
 
 def notes_by_subject(findings: Iterable[Finding]) -> dict[str, tuple[str, ...]]:

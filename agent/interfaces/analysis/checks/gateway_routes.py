@@ -13,7 +13,7 @@ from agent.cluster.state.chain_check import offload
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.interfaces.analysis.arrivals import Intentions
 from agent.interfaces.analysis.checks.causes import with_definition
-from agent.interfaces.analysis.checks.finding import Finding
+from agent.interfaces.analysis.checks.finding import Finding, merged
 from agent.interfaces.analysis.checks.gateway_access import GatewayAccess
 from agent.interfaces.analysis.checks.ports import missing_port
 from agent.interfaces.analysis.checks.targets import (
@@ -90,7 +90,7 @@ async def gateway_route_findings(
     instances = known | located.instances
     return await offload(
         state.stored,
-        lambda: [*dict.fromkeys(routes.findings(instances, located.filtered, access))],
+        lambda: merged(routes.findings(instances, located.filtered, access)),
         rows=sum(map(len, instances.values())),
     )
 

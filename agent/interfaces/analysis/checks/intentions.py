@@ -9,7 +9,7 @@ from typing import Final
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
-from agent.interfaces.analysis.checks.finding import Finding, list_names
+from agent.interfaces.analysis.checks.finding import Finding, list_names, merged
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.authz.bypasses import Bypass, find_bypasses
 from mesh.authz.slips import intention_slips
@@ -103,7 +103,7 @@ async def write_findings(
         for rule, name in named
         if name in unknown
     )
-    return list(dict.fromkeys(found))
+    return merged(found)
 
 
 def _restricts(rule: Intention) -> bool:

@@ -6,7 +6,6 @@ from contextlib import suppress
 from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.workloads import Workload, Workloads
 from mesh.errors import ConfigError
-from mesh.filters.ext_authz.stored import PROVIDER_SPEC
 from mesh.findings import kinds
 from mesh.findings.objects import entry_ref, service_refs
 from mesh.gateways.required_logins import ACCESS_ANNOTATIONS, AUTH_URL, UNDEFINED_PROVIDER, required_logins
@@ -15,6 +14,7 @@ from mesh.oidc.claims import is_from_entra
 from mesh.resources.document import document_of
 from mesh.resources.ingress.annotations import LOGIN_ANNOTATION
 from mesh.resources.ingress.schemas import INGRESS
+from mesh.resources.providers import requires_provider
 
 _EMAIL_CLAIMS = ("request.auth.claims[email]", "request.auth.claims.email")
 
@@ -23,7 +23,7 @@ def may_need_login(entry: ConfigEntry) -> bool:
     """Return False for the entries about which there are no such findings."""
     if entry.kind == RESOURCE and entry.name.startswith(f"{INGRESS}/"):
         return not {*ACCESS_ANNOTATIONS, LOGIN_ANNOTATION}.isdisjoint(document_of(entry).annotations)
-    return entry.kind == RESOURCE and PROVIDER_SPEC in entry.body
+    return entry.kind == RESOURCE and requires_provider(document_of(entry))
 
 
 def unusable_logins(

@@ -14,11 +14,11 @@ from mesh.findings.objects import node_refs, service_ref
 from mesh.model.agent_tls import CONTROLLER_NODES
 
 IDLE: Final = timedelta(hours=4)  # since the last use; hosts that are set up together join within minutes
-UNUSED: Final = timedelta(days=1)  # the default lifetime, so that the tokens of a new cluster cause no warning
+UNUSED: Final = timedelta(days=1)  # the default lifetime, so that the tokens of `mesh init` cause no warning
 
 
 class JoinToken(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
-    """An item of /v1/operator/join-tokens. Agents and leaders before 0.5.0 send no times but the expiry."""
+    """An item of /v1/operator/join-tokens. A stored token may have no time of creation."""
 
     token_id: str = msgspec.field(name="ID")
     role: str

@@ -42,7 +42,7 @@ class Outdated(msgspec.Struct, rename="pascal", frozen=True):
     def blind_spots(self) -> list[str]:
         """A sentence for each kind of proxy whose connections are not counted."""
         envoys = {name for node in self.nodes for name in node.envoys}
-        notes = [f"no report from {list_names(self.missing)}: unreachable, or older than 0.4.0"] if self.missing else []
+        notes = [f"no report from {list_names(self.missing)}: unreachable"] if self.missing else []
         if envoys:
             notes.append(f"Envoy does not report the connections of {list_names(envoys)}; see its drain time")
         return notes

@@ -51,7 +51,6 @@ from mesh.resources.istio.authorization import AccessPolicy, stored_policy
 from mesh.resources.istio.authorization_manifest import DRY_RUN, is_enforced_dry_run
 from mesh.resources.istio.caller_scope import caller_of
 from mesh.resources.istio.identity_labels import HOW_TO_GRANT, ignored_override
-from mesh.resources.istio.telemetry import STORED_FILTER
 from mesh.resources.kinds import KINDS
 from mesh.resources.mesh_wide import WorkloadPolicies, fails_closed, workload_policies
 from mesh.resources.names import ROOT_NAMESPACE
@@ -143,9 +142,9 @@ class PolicyChecks:
         resources = (await backend.read(ListConfigEntries(RESOURCE), ReadOptions())).value
         named = {entry.name for entry in proposed if entry.kind == RESOURCE}
         others = [entry for entry in resources if entry.name not in named]
-        before = set(await self.of_resources(backend, others, (), ReadOptions()))
+        before = {finding.shown for finding in await self.of_resources(backend, others, (), ReadOptions())}
         after = await self.of_resources(backend, others, proposed, ReadOptions())
-        return tuple(finding for finding in after if finding not in before)
+        return tuple(finding for finding in after if finding.shown not in before)
 
     async def of_external_calls(self, backend: Backend, proposed: Sequence[ConfigEntry]) -> list[Finding]:
         """Return the effects that a write has on the callers of external hosts."""
@@ -158,10 +157,10 @@ class PolicyChecks:
             return await offload(stored, lambda: [*external_effects(workloads)], rows=len(workloads.all))
 
         after = await effects(proposed)
-        before = set(await effects(()) if after else ())
+        before = {finding.shown for finding in (await effects(()) if after else ())}
         specs = [document_of(entry).table for entry in proposed if entry.kind == RESOURCE]
         named = {fold(host) for spec in specs for host in (spec.text("host"), *spec.texts("hosts"))}
-        return [found for found in after if found not in before or found.subject in named]
+        return [found for found in after if found.shown not in before or found.subject in named]
 
     async def _provider_inputs(
         self, backend: Backend, entries: Iterable[ConfigEntry], proposed: Sequence[ConfigEntry], options: ReadOptions
@@ -278,8 +277,7 @@ def _fault(document: Document) -> str:
         return UNREADABLE
     schema = _SCHEMAS.get(document.kind)
     for fault in validate_schema(schema, document.spec).faults if schema is not None else ():
-        if STORED_FILTER not in fault.keys:
-            return f"{path_of(('spec', *fault.keys))}: {fault.text}"
+        return f"{path_of(('spec', *fault.keys))}: {fault.text}"
     try:
         translate(document)
     except ConfigError as error:
@@ -304,7 +302,7 @@ def _check_valid_resource(
         yield kinds.NO_EFFECT, text, HOW_TO_GRANT
     if has_mesh_wide_selector(document):
         text = f"its selector reaches every namespace; in Istio, it reaches only {ROOT_NAMESPACE}"
-        yield kinds.OUTDATED_RESOURCE, text, "apply a copy in each namespace that needs it, then delete this one"
+        yield kinds.CHANGED_MEANING, text, "apply a copy in each namespace that needs it, then delete this one"
     if workloads.is_complete:
         yield from _unmatched_selectors(document, selected, workloads)
         guarded = {fold(workload.service) for workload in selected if own.policies}

@@ -10,7 +10,7 @@ from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.internal_errors import check_internal_errors
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
-from mesh.findings.objects import node_ref, node_refs, service_ref
+from mesh.findings.objects import node_ref, service_ref
 from mesh.model.duration import format_duration
 from mesh.model.internal_errors import InternalError
 
@@ -60,7 +60,6 @@ class ProxyList(msgspec.Struct, rename="pascal", frozen=True):
 
     proxies: tuple[Proxy, ...]
     stale_agents: tuple[StaleAgent, ...]
-    untracked_agents: tuple[str, ...] = ()
     internal_errors: dict[str, tuple[InternalError, ...]] = {}  # by node
 
 
@@ -86,10 +85,6 @@ def check_updates(found: ProxyList, own_node: str = "", revoked: Collection[str]
             *(node_ref(agent.node) for agent in stale),
             level="failure" if stale[0].age_seconds >= LASTING_S else "warning",
         )
-    elif found.untracked_agents:
-        names = list_names(list(found.untracked_agents))
-        text = f"not checked for {names}: that needs 0.4.0 on all servers, and 0.3.0 or later on the agent"
-        yield Finding.of(kinds.UPDATES_NOT_CHECKED, text, "finish the upgrade", *node_refs(found.untracked_agents))
     else:
         yield Finding.of(kinds.UPDATES_OK, "no agent is stale")
     for state, (kind, problem, fix) in _FAULTS.items():

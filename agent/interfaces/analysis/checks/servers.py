@@ -19,15 +19,7 @@ CALLERS_MAX: Final = 5  # per agent
 _ALIVE: Final = 1
 
 
-class _BackupOptions(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
-    recovery_key: str = ""
-    has_copy_command: bool = False
-    last_copied_file: str = ""
-    last_copy: datetime | None = None
-    copy_error_message: str = ""
-
-
-class ServerBackups(_BackupOptions, rename="pascal", frozen=True):
+class ServerBackups(msgspec.Struct, rename="pascal", frozen=True):
     """An item of /v1/operator/backups."""
 
     node: str
@@ -38,6 +30,11 @@ class ServerBackups(_BackupOptions, rename="pascal", frozen=True):
     last_file: str
     last_success: datetime
     last_error_message: str
+    recovery_key: str = ""
+    has_copy_command: bool = False
+    last_copied_file: str = ""
+    last_copy: datetime | None = None
+    copy_error_message: str = ""
 
 
 class ThrottledRead(msgspec.Struct, rename="pascal", frozen=True):

@@ -9,6 +9,8 @@ A problem keeps its code when its service becomes a suspect, because the ranking
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
 from typing import Final
 
+from msgspec.structs import replace
+
 from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.traffic_metrics import HostsRow, RouteRow, SuspectRow, Traffic
 from mesh.findings import kinds
@@ -56,7 +58,7 @@ def with_suspects(
         if denial := _denial_of(suspect, denials):
             denials.remove(denial)
             level = "failure" if level == "failure" else "warning"
-            yield denial._replace(text=f"{denial.text}; {text}", level=level, is_suspect=True)
+            yield replace(denial, text=f"{denial.text}; {text}", level=level, is_suspect=True)
             continue
         fix = f"check the load, the log and the latest changes of {name}; see its traffic: mesh traffic {name}"
         if suspect.kind == "down":
@@ -66,8 +68,8 @@ def with_suspects(
             text += f"; slow routes: {list_names(slow)}"
         finding = Finding.of(kinds.SUSPECT, text, fix, service_ref(name))
         if (own := rest.pop(fold(name), None)) and own.level != "well":
-            finding = own._replace(name=name, text=f"{own.text}; {text}")
-        yield finding._replace(level="well" if fold(name) in reported else level, is_suspect=True)
+            finding = replace(own, name=name, text=f"{own.text}; {text}")
+        yield replace(finding, level="well" if fold(name) in reported else level, is_suspect=True)
     for row in stopped:  # a caller may hide its errors, and so be no suspect
         if row.change:
             yield _of_forbidden(row.source, row.destination, f"changes: {row.change}", "warning")
@@ -75,9 +77,9 @@ def with_suspects(
         if not (cause := causes.get(key)):
             yield finding
         elif hosts and key in map(fold, hosts.services):
-            yield finding._replace(mend=f"start with the {cause}; if that is healthy, {finding.mend}", caused_by=cause)
+            yield replace(finding, mend=f"start with the {cause}; if that is healthy, {finding.mend}", caused_by=cause)
         else:
-            yield finding._replace(mend=f"start with {cause}, on which it depends", caused_by=cause)
+            yield replace(finding, mend=f"start with {cause}, on which it depends", caused_by=cause)
     yield from denials
     if traffic.unexplained:
         yield Finding.of(kinds.TRAFFIC_UNEXPLAINED, traffic.unexplained, "check the hosts' CPU load and the network")
@@ -95,7 +97,7 @@ def _of_hosts(hosts: HostsRow, level: Level) -> Finding:
         kind, fix = kinds.SUSPECT_LINK, f"check the firewalls, routes and packet loss on the {hosts.name}"
     objects = *node_refs(hosts.nodes), *service_refs(hosts.services)
     fix += f"; run `mesh check` on {' and '.join(hosts.nodes)}"
-    return Finding.of(kind, hosts.describe(), fix, *objects, name=hosts.name, level=level)._replace(is_suspect=True)
+    return replace(Finding.of(kind, hosts.describe(), fix, *objects, name=hosts.name, level=level), is_suspect=True)
 
 
 def _of_forbidden(caller: str, callee: str, evidence: str, level: Level) -> Finding:
@@ -103,7 +105,7 @@ def _of_forbidden(caller: str, callee: str, evidence: str, level: Level) -> Find
     fix = f"if they should be allowed, change the rule that this shows: mesh explain -from {caller} -to {callee}"
     level = "failure" if level == "failure" else "warning"
     objects = service_ref(callee), service_ref(caller)
-    return Finding.of(kinds.CALLS_DENIED, text, fix, *objects, level=level, qualifier=caller)._replace(is_suspect=True)
+    return replace(Finding.of(kinds.CALLS_DENIED, text, fix, *objects, level=level, qualifier=caller), is_suspect=True)
 
 
 def _denial_of(suspect: SuspectRow, denials: Iterable[Finding]) -> Finding | None:
@@ -127,7 +129,7 @@ def with_known_causes(found: Sequence[Finding]) -> list[Finding]:
         if own := next((finding for finding in others if _is_same_problem(finding, suspect)), None):
             level = max(own.level, suspect.level, key=_LEVELS.index)
             text = suspect.text if own.code == suspect.code else f"{own.text}; {suspect.text}"
-            merged = own._replace(name=suspect.name, text=text, level=level, is_suspect=True)
+            merged = replace(own, name=suspect.name, text=text, level=level, is_suspect=True)
             found = [merged if finding is suspect else finding for finding in found if finding is not own]
             suspect = merged
         if cause := next((finding for finding in found if _is_fault_of_node(finding, suspect)), None):
@@ -159,12 +161,12 @@ def _with_cause(found: Sequence[Finding], suspect: Finding, cause: Finding) -> l
 
     def rewritten(finding: Finding) -> Finding:
         if finding is cause:
-            return finding._replace(is_suspect=True, level=max(cause.level, suspect.level, key=_LEVELS.index))
+            return replace(finding, is_suspect=True, level=max(cause.level, suspect.level, key=_LEVELS.index))
         if finding is suspect:
-            finding = finding._replace(is_suspect=False)
+            finding = replace(finding, is_suspect=False)
         elif finding.caused_by != suspect.name:
             return finding
-        return finding._replace(failed_node=node) if is_lost else finding._replace(caused_by=cause.name)
+        return replace(finding, failed_node=node) if is_lost else replace(finding, caused_by=cause.name)
 
     return list(map(rewritten, found))
 
@@ -172,4 +174,4 @@ def _with_cause(found: Sequence[Finding], suspect: Finding, cause: Finding) -> l
 def _on_host(finding: Finding, host: Finding) -> Finding:
     """Make the outage of a service on a suspect host an effect of that. Its fix stays."""
     is_effect = finding.code == kinds.INSTANCES_CRITICAL.code and set(finding.objects) <= set(host.objects)
-    return finding._replace(caused_by=host.name) if is_effect and host.level != "well" else finding
+    return replace(finding, caused_by=host.name) if is_effect and host.level != "well" else finding

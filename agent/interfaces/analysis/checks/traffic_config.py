@@ -3,11 +3,13 @@
 from collections.abc import Iterable, Iterator, Mapping, Sequence, Set
 from functools import partial
 
+from msgspec.structs import replace
+
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
 from agent.interfaces.analysis.checks.causes import Causes, service_of, with_definition
 from agent.interfaces.analysis.checks.external_hosts import check_external_hosts
-from agent.interfaces.analysis.checks.finding import Finding
+from agent.interfaces.analysis.checks.finding import Finding, merged
 from agent.interfaces.analysis.checks.ports import check_ports
 from agent.interfaces.analysis.checks.remote_references import remote_problems
 from agent.interfaces.analysis.checks.targets import (
@@ -104,19 +106,11 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
             *_check_permissive(config),
             *_shadowed_intentions(intentions),
             *(finding for name, rows in by_service for finding in check_mixed_instances(name, rows)),
-            *_merge(
+            *merged(
                 _check_chains(compiled, partly_hidden | gateways | idle, instances, datacenter, gateways, declared)
             ),
         ),
     )
-
-
-def _merge(findings: Iterable[Finding]) -> Iterable[Finding]:
-    """Return each finding once, with the objects that cause it for the callers of any namespace."""
-    merged: dict[Finding, Finding] = {}
-    for finding in findings:
-        merged[finding] = merged.get(finding, finding).with_objects(finding.objects)
-    return merged.values()
 
 
 def _services_of(chain: Chain) -> Iterator[str]:
@@ -292,16 +286,16 @@ def _check_chains(
                 objects = [service_of(target), *causes.of_policy(target)]
                 yield Finding.of(kinds.NO_EJECTION, text, reason[1], subject, *objects, qualifier=target.name)
 
-    general: dict[Finding, Finding] = {}  # by all but the fix, which shows a subset's labels only to their namespace
+    general: dict[object, Finding] = {}  # by all but the fix, which shows a subset's labels only to their namespace
     for chain, view in chains:  # a service's first view is that of any namespace
         causes = Causes(view, chain.service)
         for finding in check(chain, view, causes):
-            problem = finding._replace(mend="")
+            problem = replace(finding, mend="").shown
             if view.caller_namespace == ANY_NAMESPACE:
                 general[problem] = finding
             if (known := general.get(problem)) is None:
                 yield causes.for_own_callers(finding)
-            elif known == finding or not set(finding.objects) <= set(known.objects):
+            elif known.shown == finding.shown or not set(finding.objects) <= set(known.objects):
                 yield finding
 
 

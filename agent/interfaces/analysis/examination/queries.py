@@ -139,8 +139,8 @@ class AgentQueries(ABC):
         found = look(result)
         yield from (found,) if isinstance(found, Finding) else found
 
-    def read_if_supported(self, group: str, path: str, shape: type[T]) -> Generator[Finding, None, T | None]:
-        """Query a path that older agents or servers lack, and return the response, or None if that fails.
+    def read_if_available(self, group: str, path: str, shape: type[T]) -> Generator[Finding, None, T | None]:
+        """Query a path that only adds details, and return the response, or None if that fails.
 
         Only a denial is reported as not checked.
         """
@@ -197,7 +197,7 @@ def reason_of(error: ApiError) -> str:
     if permission := missing_permission(error.body):
         return f"the ACL token lacks {permission}"
     if error.status == HTTPStatus.NOT_FOUND:
-        return "the agent does not support this check; upgrade it"
+        return "the agent does not support this check"
     return error.body if _is_message(error.body) else f"the agent returned status {error.status}"
 
 

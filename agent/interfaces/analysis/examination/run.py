@@ -172,7 +172,7 @@ def _check_with_leader(
     look = partial(cluster.check_roots, now=datetime.now(UTC))
     yield from queries.evaluate("certificates", "/v1/connect/ca/roots", cluster.Roots, look)
     yield from _check_services(queries, own)
-    if found := (yield from queries.read_if_supported("services", "/v1/connect/outdated", Outdated)):
+    if found := (yield from queries.read_if_available("services", "/v1/connect/outdated", Outdated)):
         yield from check_outdated(found)
     yield from _check_users(queries)
     yield from check_isolation(queries, members)
@@ -239,14 +239,14 @@ def _check_updates(queries: AgentQueries, own: cluster.AgentSelf | None) -> Iter
 
 def _check_remote_clusters(queries: AgentQueries) -> Iterator[Finding]:
     """Check other datacenters and peers."""
-    read = queries.read_if_supported
+    read = queries.read_if_available
     clusters = yield from read("cluster", "/v1/mesh/remote-clusters", tuple[remote_clusters.RemoteCluster, ...])
     peerings = yield from read("cluster", "/v1/peerings", tuple[remote_clusters.Peering, ...])
     yield from remote_clusters.check_remote_clusters(clusters or (), peerings or ())
 
 
 def _check_replication(queries: AgentQueries, members: Sequence[cluster.Member]) -> Iterator[Finding]:
-    """Check replication. Only a known secondary reports a failed query, because older servers reject it."""
+    """Check replication. A failed query is reported only in a secondary datacenter, where it hides a lag."""
     response_type, look = replication.EntryReplication, replication.check_entry_replication
     is_secondary = any(PRIMARY_TAG in one.tags for one in members)
     found = queries.evaluate("cluster", "/v1/operator/replication", response_type, look)
@@ -333,7 +333,7 @@ def _check_services(queries: AgentQueries, own: cluster.AgentSelf | None) -> Ite
     if overview is None:
         return
     analysis = queries.cached("/v1/resources/analysis", tuple) or ()
-    egress = yield from queries.read_if_supported("services", "/v1/mesh/egress", traffic.ObservedEgress)
+    egress = yield from queries.read_if_available("services", "/v1/mesh/egress", traffic.ObservedEgress)
     denied = workloads.denied_pairs(egress, datetime.now(UTC)) if egress else set()
 
     @cache

@@ -176,7 +176,7 @@ def _contents(row: AclRow, known: ExistingObjects) -> AclRow:
 
 
 def _is_initial_anonymous(token: AclToken, known: ExistingObjects) -> bool:
-    token = replace(token, description=ANONYMOUS.description)  # earlier releases stored another one
+    token = replace(token, description=ANONYMOUS.description)  # the stored description may differ
     return _contents(token, known) == _contents(ANONYMOUS, known)
 
 

@@ -7,7 +7,6 @@ from agent.common.http.permission import ALL, Need, Permission
 from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import GatewayTokenCall
 from agent.interfaces.api.common.endpoints import Endpoints, route
-from mesh.acl.identities import require_namespace
 from mesh.acl.names import is_identity_name
 from mesh.errors import InvalidRequest
 from mesh.model.acl import GatewayScope
@@ -62,7 +61,6 @@ class ServiceTokenApi(Endpoints):
         workload = declared_identity(name, meta)
         if workload.namespace and (problem := identity_problem(workload.namespace, workload.service_account)):
             raise InvalidRequest(problem)
-        require_namespace(request.rights, workload)  # a leader of 0.4.0 would store the scope without checking it
         scope = GatewayScope(self._node, name, SIDECAR_KIND, acl_name(workload) if workload.namespace else "")
         secret = await self._ask(request.token, GatewayTokenCall(scope))
         return json_response(ServiceToken(SecretID=secret))

@@ -327,7 +327,7 @@ def intention_json(intention: Intention) -> response_types.Intention:
 
 def config_entry_json(entry: ConfigEntry) -> JsonObject:
     """Convert a config entry to JSON, with its own fields next to Kind and Name."""
-    entry = without_private_key(entry)  # servers of earlier releases return it
+    entry = without_private_key(entry)  # an entry of a plan has not been through the servers, which hide the key
     json_form: JsonObject = {"Kind": entry.kind}
     if entry.kind != "mesh":  # in Consul, the mesh entry has no name
         json_form["Name"] = entry.name

@@ -18,7 +18,7 @@ from agent.interfaces.api.common.family import ReadResult, StateFamily
 from agent.interfaces.api.common.filtering import matcher
 from agent.interfaces.api.common.json_forms import check_json, node_json, node_service_json, service_health_json
 from agent.interfaces.api.common.response_types import omit_empty
-from agent.interfaces.api.discovery.summaries import ServiceOverview, overview_json, read_summary
+from agent.interfaces.api.discovery.summaries import ServiceOverview, overview_json
 from agent.interfaces.api.service_mesh.gateways import GATEWAY_ENTRIES, links_in
 from agent.system.slices import run_sliced
 from mesh.authz import authorize
@@ -26,7 +26,15 @@ from mesh.errors import InvalidRequest
 from mesh.model.check import CheckStatus, NodeHealth, ServiceHealth, worst_status
 from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.intention import WILDCARD, Intention
-from mesh.model.query import IndexedResult, ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions, of_peer
+from mesh.model.query import (
+    GetCatalogSummary,
+    IndexedResult,
+    ListConfigEntries,
+    ListIntentions,
+    ListNodeHealth,
+    ReadOptions,
+    of_peer,
+)
 from mesh.model.slices import Sliced, visit_in_steps
 from mesh.model.summary import (
     EXTERNAL_SOURCE,
@@ -158,10 +166,10 @@ class InternalUiApi(StateFamily):
 
         async def wait(backend: Backend, options: ReadOptions) -> None:
             nonlocal summary
-            summary = await read_summary(backend, options)
+            summary = await backend.read(GetCatalogSummary(), options)
 
         options = await self._when_any_changed(request, GATEWAY_ENTRIES, wait)
-        summary = summary or await read_summary(self._backend(request), options)
+        summary = summary or await self._backend(request).read(GetCatalogSummary(), options)
         entries = [await self._backend(request).read(query, options) for query in GATEWAY_ENTRIES]
         result = ReadResult.of_all((summary.meta, *(read_result.meta for read_result in entries)), options)
         found = summary.value.services

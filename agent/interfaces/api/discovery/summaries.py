@@ -3,15 +3,8 @@
 from collections.abc import Sequence
 from typing import Annotated, NotRequired, TypedDict
 
-from agent.cluster.state.backend import Backend
-from agent.cluster.state.backends.server_calls import Datacenter
-from agent.common.rpc.calls import JournalCall
 from agent.interfaces.api.common.response_types import omit_empty
-from agent.system.slices import run_sliced
-from mesh.errors import MeshError
-from mesh.model.change import Journal
-from mesh.model.query import GetCatalogSummary, IndexedResult, ListNodeHealth, ReadOptions
-from mesh.model.summary import CatalogSummary, ServiceSummary, catalog_summary_in_steps
+from mesh.model.summary import ServiceSummary
 
 
 class ServiceOverview(TypedDict):
@@ -55,31 +48,3 @@ def overview_json(summary: ServiceSummary, *, behind_it: int = 0, addresses: Seq
         "ConnectNative": summary.connect_native,
     }
     return omit_empty(json_form, ServiceOverview)
-
-
-async def read_summary(backend: Backend, options: ReadOptions) -> IndexedResult[CatalogSummary]:
-    """Return the servers' summary of the catalog.
-
-    If the server runs an older release without this query, read the health of all nodes and compute the summary on this
-    agent. Other errors propagate.
-    """
-    try:
-        return await backend.read(GetCatalogSummary(), options)
-    except MeshError as error:
-        if type(error) is not MeshError:  # an older server reports an unknown query as a plain MeshError
-            raise
-    health = await backend.read(ListNodeHealth(), options)
-    return IndexedResult(await run_sliced(catalog_summary_in_steps(health.value)), health.meta)
-
-
-async def journal_of(servers: Datacenter) -> Journal:
-    """Return a server's record of recent cluster changes.
-
-    Return an empty record if the server runs an older release that keeps none. Other errors propagate.
-    """
-    try:
-        return await servers.ask(JournalCall())
-    except MeshError as error:
-        if type(error) is not MeshError:
-            raise
-    return Journal()

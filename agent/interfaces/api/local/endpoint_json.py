@@ -1,6 +1,6 @@
 """The API's forms of the workers' endpoint reports, with the conventional names beside the older ones.
 
-The extra fields are derived here, so they add nothing to the wire format and also cover reports from older agents.
+The extra fields are derived here, so they add nothing to the wire format.
 """
 
 from msgspec.structs import asdict, replace

@@ -7,7 +7,6 @@ import trio
 
 from agent.common.http.permission import AGENT, by_agent
 from agent.common.http.request import ApiRequest, ApiResponse, json_response
-from agent.host.workers.drainer import BEFORE_RETENTION
 from agent.host.workers.groups import HostWorkers
 from agent.host.workers.place import Worker
 from agent.interfaces.api.common.endpoints import Endpoints, route
@@ -21,7 +20,7 @@ ADOPTION_WAIT_S: Final = 10.0
 class ReplacedWorker(TypedDict):
     """The state of a worker that accepts no connections, but still has some."""
 
-    Version: NotRequired[Annotated[str, "The version of Mesh that the worker runs; absent before 0.9.0"]]
+    Version: NotRequired[Annotated[str, "The version of Mesh that the worker runs"]]
     Connections: Annotated[int, "The number of connections that are still open"]
     AgeSeconds: NotRequired[Annotated[int, "The time since the worker was replaced; absent if it was never retained"]]
     Upgrades: NotRequired[Annotated[int, "The number of upgrades since it started; absent if it was never retained"]]
@@ -58,7 +57,7 @@ def _replaced_json(worker: Worker) -> ReplacedWorker:
     build, retention = worker.build, worker.retention
     reason = (retention and retention.drain_reason) or worker.drain_reason
     if not reason and retention is None:
-        reason = "it was replaced" if build else BEFORE_RETENTION
+        reason = "it was replaced"
     state: ReplacedWorker = {"Connections": worker.connections, "DrainReason": reason}
     if build is not None:
         state["Version"] = build.version

@@ -13,7 +13,7 @@ from agent.interfaces.api.observability.traffic import DAYS, days_of
 from agent.interfaces.api.observability.traffic_metrics import Gather
 from mesh.names import fold
 from mesh.traffic_metrics.egress import GAPS, EgressProtocol, Outcome, with_stored
-from mesh.traffic_metrics.report import MetricsRequest
+from mesh.traffic_metrics.report import MetricsRequest, TrafficMetrics
 
 
 class ExternalCalls(TypedDict):
@@ -39,7 +39,7 @@ class ExternalCalls(TypedDict):
 class ObservedEgress(TypedDict):
     """The external hosts of all services."""
 
-    Missing: Annotated[list[str], "The agents that did not report in time, or are too old"]
+    Missing: Annotated[list[str], "The agents that did not report in time"]
     NotSeen: Annotated[list[str], "A message for each reason why hosts may be missing"]
     Hosts: Annotated[list[ExternalCalls], "One row for each caller, host, port and outcome"]
 
@@ -64,12 +64,9 @@ class EgressApi(Endpoints):
         request.check_datacenter(self._datacenter)
         service, authorizer = fold(request.params.get("service")), request.rights
         gathered = await self._gather(MetricsRequest(egress=True))
-        rows = None if gathered.signals is None else gathered.signals.egress  # None: the leader is too old
-        missing = gathered.missing if rows is not None else (*gathered.answered, *gathered.missing)
-        missing = visible_nodes(authorizer, missing)
+        metrics, missing = gathered.signals or TrafficMetrics(), visible_nodes(authorizer, gathered.missing)
         gaps = [f"these agents did not report: {', '.join(missing)}"] if missing else []
-        if rows is not None and gathered.signals is not None:
-            gaps += [text for name, text in GAPS.items() if name in gathered.signals.egress_gaps]
+        gaps += [text for name, text in GAPS.items() if name in metrics.egress_gaps]
         if not authorizer.allows_all("service", "read") and not service:
             gaps.append("the ACL token may not read all services, so some callers may be hidden")
         wanted = ListPairsCall(days=days_of(request), observers=(service,) if service else (), only_external=True)
@@ -91,7 +88,7 @@ class EgressApi(Endpoints):
                     "BytesSent": row.bytes_sent,
                     "BytesReceived": row.bytes_received,
                 }
-                for row in with_stored(rows or (), stored)
+                for row in with_stored(metrics.egress or (), stored)
                 if service in ("", fold(row.key.caller)) and authorizer.allows("service", "read", row.key.caller)
             ],
         }

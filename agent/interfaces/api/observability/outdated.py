@@ -8,12 +8,11 @@ from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGatherCall, EdgesGathered
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.observability.traffic import GatheredFrom
-from mesh.errors import InvalidRequest
 from mesh.proxy.outdated import NodeOutdated, OutdatedRequest
 
 
 class OutdatedReport(GatheredFrom):
-    """The outdated connections of a datacenter. Agents before 0.4.0 are among the missing ones."""
+    """The outdated connections of a datacenter."""
 
     Nodes: Annotated[tuple[NodeOutdated, ...], "The nodes that have outdated connections or Envoys"]
 
@@ -56,11 +55,9 @@ class OutdatedApi(Endpoints):
 
     async def _report(self, request: ApiRequest, wanted: OutdatedRequest) -> ApiResponse:
         gathered = await self._call(request.token, EdgesGatherCall(0.0, outdated=wanted))
-        if gathered.outdated is None:
-            raise InvalidRequest("the servers cannot report outdated connections; upgrade them to 0.4.0 or later")
         json_form: OutdatedReport = {
             "Answered": gathered.answered,
             "Missing": gathered.missing,
-            "Nodes": gathered.outdated,
+            "Nodes": gathered.outdated or (),
         }
         return json_response(json_form)

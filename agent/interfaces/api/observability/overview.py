@@ -17,7 +17,6 @@ from agent.host.sidecars.registered import MESH_SERVICES
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily
 from agent.interfaces.api.common.json_forms import rfc3339
-from agent.interfaces.api.discovery.summaries import read_summary
 from agent.system.runtime import Runtime
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
@@ -28,7 +27,7 @@ from mesh.model.change import Journal
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, ConfigEntry
 from mesh.model.host_workloads import CRASH_CHECK_NAME
 from mesh.model.last_resort import is_in_transition, is_starting
-from mesh.model.query import GetAclMode, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.query import GetAclMode, GetCatalogSummary, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
 from mesh.model.summary import ServiceSummary
 from mesh.names import fold
 from mesh.proxyconfig.virtual import namespaces_in
@@ -130,7 +129,7 @@ class OverviewApi(StateFamily):
     )
     async def _overview(self, request: ApiRequest) -> ApiResponse:
         backend, options = self._backend(request), request.read_options()
-        result = await read_summary(backend, options)
+        result = await backend.read(GetCatalogSummary(), options)
         config, journal, status = await self._config(request), await self._journal(), await self._status()
         mode, is_closed = await self._security()
         now_s = self._runtime.unix_time_s()

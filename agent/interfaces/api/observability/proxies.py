@@ -51,7 +51,7 @@ class ProxyList(TypedDict):
     ]
     UntrackedAgents: Annotated[
         tuple[str, ...],
-        "The live agents that may be stale without being listed, because they or a server run an earlier release",
+        "Always empty",
     ]
     InternalErrors: Annotated[
         dict[str, tuple[InternalError, ...]], "The internal errors of the last ten minutes by node; needs `agent:read`"
@@ -78,7 +78,7 @@ class ProxiesApi(Endpoints):
         json_form: ProxyList = {
             "Proxies": [_row(one.node, proxy) for one in found.nodes for proxy in one.proxies],
             "StaleAgents": [{"Node": node, "AgeSeconds": round(age, 1)} for node, age in found.stale_agents.items()],
-            "UntrackedAgents": found.untracked_agents,
+            "UntrackedAgents": (),
             "InternalErrors": {report.node: report.errors for report in found.nodes if report.errors},
         }
         return json_response(json_form, headers=filtered_header(request, is_filtered=found.is_filtered))

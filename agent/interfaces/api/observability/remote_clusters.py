@@ -20,7 +20,7 @@ class RemoteClusterRow(TypedDict):
     Gateways: Annotated[int, "The number of its mesh gateways"]
     HealthyGateways: Annotated[int, "The number of those that are healthy"]
     Problem: Annotated[str, "The reason why its instances and CA roots may be outdated or missing, or empty"]
-    Cause: Annotated[str, "The cause of a datacenter's problem, such as `earlier_release`, or empty"]
+    Cause: Annotated[str, "The cause of a datacenter's problem, such as `split_datacenter`, or empty"]
 
 
 class RemoteClustersApi(StateFamily):

@@ -27,7 +27,7 @@ class ServiceRoutes(TypedDict):
     """The routes that a service's sidecars have learned from its traffic."""
 
     Routes: Annotated[list[GoldenRoute], "The failing routes, and then the others from the slowest"]
-    Missing: Annotated[list[str], "The nodes that did not respond, or whose release counts no routes"]
+    Missing: Annotated[list[str], "The nodes that did not respond"]
     PathsHidden: Annotated[bool, "True if the token may not see paths, so that all requests are under `/**`"]
 
 
@@ -56,7 +56,7 @@ class RouteMetricsApi(Endpoints):
         rows = gathered.signals.routes if gathered.signals else None
         json_form: ServiceRoutes = {
             "Routes": [_route_json(row) for row in sorted(rows or (), key=_worst_first)],
-            "Missing": [*gathered.missing, *(gathered.answered if rows is None else ())],
+            "Missing": list(gathered.missing),
             "PathsHidden": not may_see_routes(request.rights, service),
         }
         return json_response(json_form)

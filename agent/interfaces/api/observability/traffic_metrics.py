@@ -443,12 +443,8 @@ def _metrics_of(gathered: EdgesGathered) -> TrafficMetrics:
 
 
 def _missing_nodes(gathered: EdgesGathered, authorizer: AclAuthorizer) -> list[str]:
-    """Return the names of the nodes that reported no traffic metrics, limited to those that the caller may read.
-
-    A leader of an older release does not collect traffic metrics. In that case, every node counts as missing.
-    """
-    missing = gathered.missing if gathered.signals is not None else (*gathered.answered, *gathered.missing)
-    return [node for node in sorted(missing) if authorizer.allows("node", "read", node)]
+    """Return the names of the nodes that reported no traffic metrics, limited to those that the caller may read."""
+    return [node for node in sorted(gathered.missing) if authorizer.allows("node", "read", node)]
 
 
 def _visible_metrics(edges: Iterable[EdgeMetrics], authorizer: AclAuthorizer) -> tuple[EdgeMetrics, ...]:

@@ -23,7 +23,7 @@ from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.common.json_forms import rfc3339
 from agent.interfaces.api.query_descriptions import FLAG
 from mesh.acl.owners import checked_names
-from mesh.errors import InvalidRequest, Refused
+from mesh.errors import InvalidRequest
 from mesh.model.agent_tls import AgentRole
 
 Operate = Callable[[str, AgentTlsAction], Awaitable[AgentTlsReport]]
@@ -66,7 +66,7 @@ class TlsStatus(TypedDict):
     SignedByOldCA: Annotated[list[str], "Compromised nodes with service certificates from a trusted old CA"]
     KnowsGossipKey: Annotated[list[str], "Compromised nodes with a gossip key that is in use"]
     RevocationGaps: Annotated[list[str], "The reasons why proxies may accept the certificates of a revoked name"]
-    RevokedInUse: Annotated[list[str], "NAME=NODE for each revoked name that an agent before 0.6.0 was granted again"]
+    RevokedInUse: Annotated[list[str], "Always empty"]
     OutageWarnings: Annotated[list[str], "The agents and peers that ignore revocations or the outage tolerance"]
     Datacenters: Annotated[list[str], "The other datacenters that the CA for agents knows"]
     Roots: Annotated[list[str], "The root certificates of the CA for agents, in PEM; the first is the active one"]
@@ -195,9 +195,6 @@ class AgentTlsApi(Endpoints):
         )
         report = await self._operate(request.token, action)
         made = next(one for one in report.tokens if f".{one.token_id}." in report.token)
-        if made.services != services:  # an older leader ignores the field
-            await self._operate(request.token, RevokeJoinToken(made.token_id))
-            raise Refused("Services needs Mesh 0.5.0 on all servers; upgrade them first")
         return json_response(_token(made, report.token))
 
     @route(
@@ -269,7 +266,7 @@ def _status(report: AgentTlsReport) -> TlsStatus:
         "SignedByOldCA": sorted(report.signed_by_old_ca),
         "KnowsGossipKey": sorted(report.knows_gossip_key),
         "RevocationGaps": list(report.revocation_gaps),
-        "RevokedInUse": list(report.revoked_in_use),
+        "RevokedInUse": [],
         "OutageWarnings": list(report.outage_warnings),
         "Datacenters": list(report.datacenters),
         "Roots": list(report.roots),

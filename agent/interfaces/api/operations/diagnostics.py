@@ -25,7 +25,7 @@ class ServerBackupStatus(TypedDict):
     LastSuccess: Annotated[str, "The time at which that backup was taken"]
     LastError: Annotated[str, "The time of the last failure"]
     LastErrorMessage: Annotated[str, "The reason for the last failure, or empty if the server has recovered"]
-    RecoveryKey: Annotated[str, "`none`, `unconfirmed` or `confirmed`; empty while a server is older than 0.6.0"]
+    RecoveryKey: Annotated[str, "`none`, `unconfirmed` or `confirmed`; empty if the server did not respond"]
     HasCopyCommand: Annotated[bool, "True if `snapshot_agent.copy.args` is set"]
     LastCopiedFile: Annotated[str, "The backup that the command has last copied since the server's start"]
     LastCopy: Annotated[str, "The time of the command's last success"]
@@ -37,7 +37,7 @@ class ThrottledRead(TypedDict):
 
     AccessorID: Annotated[str, "The accessor ID of the caller's ACL token; empty if it is anonymous or ACLs are off"]
     Node: Annotated[str, "The agent that the caller sent its requests to"]
-    Address: Annotated[str, "The caller's IP address; empty for DNS, a unix socket or an older agent"]
+    Address: Annotated[str, "The caller's IP address; empty for DNS or a unix socket"]
     Query: Annotated[str, "The route, or the type of the query if the route is not known"]
     Count: Annotated[int, "The number of reads that were rejected, or would have been in mode `permissive`"]
     SecondsAgo: Annotated[float, "The time since the latest of them"]

@@ -29,7 +29,7 @@ from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily
 from agent.interfaces.api.query_descriptions import FLAG
 from agent.system.runtime import Runtime
-from mesh.errors import InvalidRequest, ProtocolError, Refused
+from mesh.errors import InvalidRequest, ProtocolError
 from mesh.model.command import Applied, RestoreChunk, RestoreEnd, RestoreReport
 from mesh.model.query import GetCaRoots, ReadMeta, ReadOptions
 
@@ -133,10 +133,7 @@ class SnapshotApi(StateFamily):
             while (piece := await trio.to_thread.run_sync(next, remaining, b"")) != b"":
                 require_applied(await self._backend(request).apply(RestoreChunk(restore_id, size, piece)))
                 size += len(piece)
-        try:
-            result = await self._backend(request).apply(RestoreEnd(restore_id, size, with_report=True))
-        except Refused:  # a server runs an earlier release, so nothing was written
-            result = await self._backend(request).apply(RestoreEnd(restore_id, size))
+        result = await self._backend(request).apply(RestoreEnd(restore_id, size, with_report=True))
         require_applied(result)
         _LOG.warning(
             "the cluster's state was replaced by restoring snapshot %s from datacenter %s", meta.id, meta.datacenter

@@ -14,6 +14,7 @@ from mesh.model.config_entry import RESOURCE
 from mesh.model.query import ListConfigEntries
 from mesh.names import qualified_name
 from mesh.resources.names import reference
+from mesh.state.migrations.resources import plain_entry
 
 StepState = Literal["passed", "running", "failed", "pending"]
 
@@ -58,7 +59,8 @@ class CanariesApi(StateFamily):
     async def _list(self, request: ApiRequest) -> ApiResponse:
         backend, options = self._backend(request), request.read_options()
         result = await backend.read(ListConfigEntries(RESOURCE), options)
-        canaries = [(entry, spec, canary_host(entry, spec)) for entry in result.value if (spec := canary_of(entry))]
+        entries = map(plain_entry, result.value)  # an agent of `PREVIOUS` stores a Canary in another form
+        canaries = [(entry, spec, canary_host(entry, spec)) for entry in entries if (spec := canary_of(entry))]
         located = Located(backend)
         await located.read({one for _, _, host in canaries for one in (host[0], qualified_name(*host))})
         now_s = self._runtime.unix_time_s()

@@ -290,10 +290,6 @@ class IntentionsApi(StateFamily):
             raise _duplicate_error(source, old.destination)
         changed = self._intention(fields, source, old.destination, intention_id)
         _, warnings = await self._upsert(request, replace(changed, created_at_s=old.created_at_s))
-        # Older servers do not rename in one step, so delete the intention of the previous source if it remains.
-        for row in (await self._agents_own.read(MatchIntentions("destination", old.destination), ReadOptions())).value:
-            if row.intention_id == intention_id and fold(row.source) != fold(source):
-                require_applied(await self._backend(request).apply(IntentionDelete(row.source, row.destination)))
         return json_response({"ID": intention_id}, headers=warnings)
 
     @route(

@@ -21,6 +21,7 @@ from mesh.model.intention import is_audit
 from mesh.model.intention_authors import is_only_from_labels
 from mesh.model.private_keys import same_contents
 from mesh.state.applied_intentions import applied_intentions
+from mesh.state.migrations.resources import plain_entry
 from mesh.traffic.effective import Entries
 
 Change: TypeAlias = Literal["created", "changed", "unchanged", "deleted", "missing", "skipped"]
@@ -56,7 +57,8 @@ async def plan(
             return Step(accepted=accepted, change="skipped", before=before, after=before)
         if written is not None:
             require_stored_key(written, before)
-        after, is_same = written, bool(before and written and same_contents(written, before))
+        # An agent of `PREVIOUS` stores a resource in another form.
+        after, is_same = written, bool(before and written and same_contents(plain_entry(written), plain_entry(before)))
         if accepted.entry.kind == SERVICE_INTENTIONS:
             result = applied_intentions(written, before, intentions.get(accepted.entry.key, ()))
             after, is_same = result.entry, not result.is_changed

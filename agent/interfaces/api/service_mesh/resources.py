@@ -101,7 +101,7 @@ _CHANGED_MEANWHILE: Final = ResponseSpec(shape=bool, when="With `cas`: false if 
 class AnalysisFinding(TypedDict):
     """A configuration problem found by analysis."""
 
-    Code: Annotated[str, "The kind of problem, which is the same in every release"]
+    Code: Annotated[str, "The kind of problem. Match on it in scripts, because texts can change."]
     Subject: Annotated[str, "The affected resource or service"]
     Text: Annotated[str, "A description of the problem"]
     Advice: Annotated[str, "A suggested fix"]
@@ -128,7 +128,7 @@ class AppliedResources(TypedDict):
     Resources: Annotated[list[AppliedResource], "The outcome for each resource"]
     LeftOut: Annotated[list[str], "The errors of the resources that `warn-only` skipped"]
     Skipped: Annotated[list[str], "A note for each document of a built-in Kubernetes kind, which is not applied"]
-    Folder: NotRequired[Annotated[str, "The query parameter `folder`, which agents before 0.4.0 ignore"]]
+    Folder: NotRequired[Annotated[str, "The query parameter `folder`"]]
     UnservedRoutes: NotRequired[Annotated[int, "With `check-routes`, the number of resources that have `Unserved`"]]
     Warnings: NotRequired[
         Annotated[list[str], "The mesh-wide restrictions that the change removes, and the recent calls that it denies"]
@@ -888,7 +888,7 @@ def _applied_json(
 
 def _with_subject(finding: Finding) -> Finding:
     """Return a finding for the notes of another entry than its subject."""
-    return finding._replace(text=f"{finding.subject}: {finding.text}")
+    return replace(finding, text=f"{finding.subject}: {finding.text}")
 
 
 def _finding_json(finding: Finding) -> AnalysisFinding:

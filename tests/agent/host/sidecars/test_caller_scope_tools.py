@@ -2,10 +2,8 @@
 
 import pytest
 
-from agent.cluster.gossip.servers import VERSION_TAG
 from agent.cluster.state.chain_check import check_apply
 from agent.interfaces.analysis.changes import traffic_changes
-from agent.interfaces.analysis.checks.routes import route_findings
 from agent.interfaces.analysis.checks.traffic_config import analyse
 from mesh.model.command import EntriesApply
 from mesh.resources.document import Document, entry_of
@@ -41,13 +39,6 @@ async def test_routes_for_a_host_without_a_service_entry_are_reported(backend):
     assert [one.text for one in await analyse(backend, (routes,), datacenter="dc1")] == [text]
     (change,) = await traffic_changes(backend, (routes,), datacenter="dc1")
     assert "~" not in repr(change)
-
-
-async def test_an_older_agent_is_reported_as_sending_plaintext(backend):
-    spec = {"host": "pay.example", "trafficPolicy": {"tls": {"mode": "SIMPLE"}}}
-    rule = entry_of(Document("DestinationRule", "pay", spec=spec))
-    (finding,) = await route_findings(backend, [rule], {"old-host": {VERSION_TAG: "0.2.0"}})
-    assert "callers of pay.example on old-host have an older agent, which originates no TLS" in finding.text
 
 
 async def test_a_diff_names_the_callers_of_a_private_route(backend):

@@ -51,7 +51,7 @@ async def test_a_route_applies_only_to_the_service_of_its_namespace(autojump_clo
         assert await outcome(mesh, "api_dev") == ("api_dev", False)
         assert await outcome(mesh, "api") == ("api", False)
         assert await analyse(mesh.backend, (), datacenter="dc1") == ()
-        assert await route_findings(mesh.backend, (await stored_entries(mesh.backend)).values(), {}) == []
+        assert await route_findings(mesh.backend, (await stored_entries(mesh.backend)).values()) == []
 
         await mesh.remove("api_shop")
         assert await outcome(mesh, "api_shop") == ("next_shop", True)

@@ -82,7 +82,7 @@ async def running(*, default_allow=True):
             mesh.listen(name, mesh.address, port)
             await mesh.backend.apply(Register(Node("other", mesh.address), Service(name, name, port=port)))
         resources = ResourcesApi(mesh.backend, "dc1", Runtime(), no_reports, default_allow=default_allow)
-        routes = (*resources.routes(), *LearningApi(mesh.backend, default_allow, None).routes())
+        routes = (*resources.routes(), *LearningApi(mesh.backend, default_allow, "n1").routes())
         server = HttpServer(routes, (TcpListen("ports.http", "127.0.0.1", 0),), HttpSettings(), Runtime())
         await server.listen()
         nursery.start_soon(server.run)

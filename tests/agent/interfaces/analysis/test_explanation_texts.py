@@ -1,6 +1,5 @@
 """The sentences of `mesh explain`, `mesh diff` and `mesh analyze`."""
 
-import importlib
 import json
 
 import pytest
@@ -88,16 +87,6 @@ async def test_a_decision_is_explained_in_a_clause(intentions, policies, setting
     )
     found, _path = await sidecar.decide(ServiceRef("web"), head)
     assert found.reason == reason
-
-
-@pytest.mark.parametrize(("version", "status"), [("v1", 403), ("v2", 200)])
-async def test_the_released_admission_function_still_decides(version, status):
-    admission = importlib.import_module("agent.sidecars.admission").admission
-    entry = policy(DENY | GET | {"selector": {"matchLabels": {"version": "v1"}}})
-    head = RequestHead(b"GET", b"/", None, b"api", ())
-    settings = {"intentions": (), "default_allow": True, "is_http": True, "port": 80}
-    entries = {(entry.kind, entry.name.lower()): entry}
-    assert (await admission("web", "api", {"version": version}, head, entries=entries, **settings)).status == status
 
 
 def rewriting(*kinds):

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from agent.cluster.gossip.servers import VERSION_TAG
 from agent.common.definitions.resources import read_resources
 from agent.interfaces.analysis.checks.policies import PolicyChecks
 from mesh.model.catalog import Node, Proxy, Service, Upstream
@@ -20,7 +19,6 @@ ONLY_LISTED = manifest("Sidecar", "default", {"outboundTrafficPolicy": {"mode": 
 ONLY_LISTED["apiVersion"] = "networking.istio.io/v1"
 POOL = {"host": "*", "trafficPolicy": {"connectionPool": {"tcp": {"maxConnections": 1}}}}
 UNIT = Proxy("web", mode="transparent", config={"host_workload": True})
-OPTED_IN = Proxy("web", mode="transparent", config={"host_workload": True, "workload_external_routes": True})
 
 
 def entries(*manifests):
@@ -37,20 +35,18 @@ async def backend_with(proxy):
 
 
 @pytest.mark.parametrize(
-    ("proxy", "rule", "members", "code", "text"),
+    ("proxy", "rule", "code", "text"),
     [
-        (OPTED_IN, TIMEOUT, {}, "redirected", "from web to port 80 of any host"),
-        (UNIT, TIMEOUT, {}, "no-effect", "workload_external_routes"),
-        (UNIT, TLS, {}, "redirected", "they are refused"),
-        (UNIT, TLS, {"n1": {VERSION_TAG: "0.4.0"}}, "no-effect", "upgrade their agents"),
-        (Proxy("web"), TLS, {}, "plain-caller", "declare an upstream"),
-        (Proxy("web"), ONLY_LISTED, {}, "no-effect", "blocks no call from web"),
-        (Proxy("web", upstreams=(Upstream("bank.example", local_bind_port=9000),)), TLS, {}, "", ""),
-        (Proxy("web", mode="transparent"), TIMEOUT, {}, "", ""),
+        (UNIT, TIMEOUT, "redirected", "from web to port 80 of any host"),
+        (UNIT, TLS, "redirected", "they are refused"),
+        (Proxy("web"), TLS, "plain-caller", "declare an upstream"),
+        (Proxy("web"), ONLY_LISTED, "no-effect", "blocks no call from web"),
+        (Proxy("web", upstreams=(Upstream("bank.example", local_bind_port=9000),)), TLS, "", ""),
+        (Proxy("web", mode="transparent"), TIMEOUT, "", ""),
     ],
 )
-async def test_a_write_names_its_effect_and_the_analysis_repeats_only_problems(proxy, rule, members, code, text):
-    backend, checks = await backend_with(proxy), PolicyChecks(lambda: members)
+async def test_a_write_names_its_effect_and_the_analysis_repeats_only_problems(proxy, rule, code, text):
+    backend, checks = await backend_with(proxy), PolicyChecks(dict)
     effects = await checks.of_external_calls(backend, entries(BANK, rule))
     assert [(found.code, text in f"{found.text}; {found.advice}") for found in effects] == [(code, True)] * bool(code)
     await backend.apply(EntriesApply(written=entries(BANK, rule)))
@@ -59,23 +55,20 @@ async def test_a_write_names_its_effect_and_the_analysis_repeats_only_problems(p
 
 
 async def test_a_new_provider_names_the_workloads_that_now_call_its_host_directly():
-    backend = await backend_with(OPTED_IN)
+    backend = await backend_with(UNIT)
     await backend.apply(EntriesApply(written=entries(service_entry("bank.example", port=443), TLS)))
     (effect,) = await PolicyChecks(dict).of_external_calls(backend, entries(collector_settings("bank.example", 443)))
     assert (effect.code, "do not apply to calls from web to port 443" in effect.text) == ("collector", True)
 
 
-@pytest.mark.parametrize(
-    ("proxy", "ports", "code"),
-    [(UNIT, (5432,), "no-effect"), (UNIT, (25, 465), "redirected"), (OPTED_IN, (5432,), "redirected")],
-)
-async def test_tls_origination_to_a_starttls_port_needs_the_opt_in_and_is_never_silent(proxy, ports, code):
-    rules = entries(service_entry("bank.example", "TCP", *ports), TLS)
-    (effect,) = await PolicyChecks(dict).of_external_calls(await backend_with(proxy), rules)
-    assert (effect.code, "STARTTLS" in effect.advice) == (code, True)
+@pytest.mark.parametrize("port", [5432, 465])
+async def test_tls_origination_to_a_starttls_port_is_never_silent(port):
+    rules = entries(service_entry("bank.example", "TCP", port), TLS)
+    effects = await PolicyChecks(dict).of_external_calls(await backend_with(UNIT), rules)
+    assert [(effect.code, "STARTTLS" in effect.advice) for effect in effects] == [("redirected", True)]
 
 
 async def test_a_write_names_the_calls_that_bypass_a_mesh_wide_rule():
     rules = entries(BANK, manifest("DestinationRule", "all", POOL, "istio-system"))
-    (effect,) = await PolicyChecks(dict).of_external_calls(await backend_with(OPTED_IN), rules)
+    (effect,) = await PolicyChecks(dict).of_external_calls(await backend_with(UNIT), rules)
     assert (effect.code, "do not apply to calls from web to port 80" in effect.text) == ("mesh-wide", True)

@@ -5,11 +5,9 @@ import json
 import pytest
 
 from agent.cluster.gossip.security_tags import INTENTIONS_TAG
-from agent.cluster.gossip.servers import ENVOY_TAG, VERSION_TAG
+from agent.cluster.gossip.servers import ENVOY_TAG
 from agent.common.definitions.resources import read_resources
-from agent.interfaces.analysis.checks.detection import Defaults, suggest_detection, suggest_ejection
 from agent.interfaces.analysis.checks.policies import PolicyChecks
-from agent.interfaces.analysis.traffic_metrics import EdgeRow, Traffic
 from mesh.model.catalog import Node, Proxy, Service, ServicePort
 from mesh.model.command import EntriesApply, FormatsBegin, Register
 from mesh.model.config_entry import ConfigEntry
@@ -19,11 +17,11 @@ from tests.support.gateways.gateway_api import gateway, route
 from tests.support.gateways.ingresses import ingress
 from tests.support.resources import login
 from tests.support.resources.ext_authz import EDGE, GRPC, checked_route, custom, extension, external_auth, providers
-from tests.support.resources.security_resources import DENY_ADMIN, DENY_ALL, JWT_RULES, applied, selector, stored
+from tests.support.resources.security_resources import DENY_ADMIN, DENY_ALL, JWT_RULES, applied, selector
 from tests.support.state.state_backend import MemoryBackend
 
 API = selector(app="api")
-CURRENT = {VERSION_TAG: "0.4.0", INTENTIONS_TAG: "inherit"}
+CURRENT = {INTENTIONS_TAG: "inherit"}
 PROVIDER = "{Kind: jwt-provider, Name: okta, Issuer: a, JSONWebKeySet: {Remote: {URI: 'https://a.example'}}}"
 NEEDS_JWT = (
     "{Kind: service-intentions, Name: api, Sources: [{Name: web, Action: allow}], JWT: {Providers: [{Name: okta}]}}"
@@ -70,8 +68,8 @@ async def with_provider(*manifests: dict) -> MemoryBackend:
     return backend
 
 
-async def findings(backend, *proposed, tags=CURRENT) -> dict[str, str]:
-    return {one.code: one.text for one in await PolicyChecks(lambda: {"n1": tags}).of_all(backend, proposed)}
+async def findings(backend, *proposed) -> dict[str, str]:
+    return {one.code: one.text for one in await PolicyChecks(lambda: {"n1": CURRENT}).of_all(backend, proposed)}
 
 
 @pytest.mark.parametrize(
@@ -86,11 +84,11 @@ async def findings(backend, *proposed, tags=CURRENT) -> dict[str, str]:
         ("AuthorizationPolicy", denies({"principals": ["cluster.local/ns/default/sa/api"]}), "", "", ""),
         ("AuthorizationPolicy", denies({"principals": ["cluster.local/ns/a/sa/x"]}), "", "unknown-principal", "x"),
         ("AuthorizationPolicy", denies({"requestPrincipals": ["*"]}), "http", "no-request-authentication", "api"),
-        ("AuthorizationPolicy", DENY_ADMIN, "", "protocol-assumed", "api"),
+        ("AuthorizationPolicy", DENY_ADMIN, "", "", ""),
         ("AuthorizationPolicy", DENY_ADMIN, "auto", "", ""),
-        ("RequestAuthentication", JWT_RULES, "auto", "protocol-assumed", "not HTTP are denied"),
+        ("RequestAuthentication", JWT_RULES, "auto", "", ""),
         ("AuthorizationPolicy", DENY_ADMIN, "tcp", "needs-http", "api"),
-        ("RequestAuthentication", JWT_RULES, "", "protocol-assumed", "api"),
+        ("RequestAuthentication", JWT_RULES, "", "", ""),
         ("RequestAuthentication", JWT_RULES, "tcp", "", ""),
         ("RequestAuthentication", API | JWT_RULES, "tcp", "needs-http", "deny every connection"),
     ],
@@ -101,122 +99,9 @@ async def test_a_resource_is_reported_only_if_it_does_not_take_effect(kind, spec
     assert text in found.get(code, "")
 
 
-@pytest.mark.parametrize(
-    ("tags", "effect"),
-    [({"build": "1.20.0:mesh"}, "ignores it"), ({VERSION_TAG: "1"}, "may not enforce it as written")],
-)
-async def test_an_older_agent_is_named(tags, effect):
-    found = await findings(await cluster(applied("AuthorizationPolicy", API | DENY_ALL)), tags=tags)
-    assert found == {"older-agent": f"the older agent on n1 (api) {effect}"}
-
-
-@pytest.mark.parametrize("scope", [API, {"targetRefs": [{"kind": "Service", "name": "another"}]}])
-@pytest.mark.parametrize(
-    "rule",
-    [
-        {"from": [{"source": {"notPrincipals": ["*"]}}]},
-        {"when": [{"key": "destination.port", "values": ["8080"]}]},
-        {"when": [{"key": "request.headers[x-role]", "values": ["a*"], "notValues": ["ab"]}]},
-    ],
-)
-async def test_every_older_agent_that_misreads_a_newer_form_is_named(scope, rule):
-    backend = await cluster(applied("AuthorizationPolicy", scope | {"action": "DENY", "rules": [rule]}))
-    found = await findings(backend, tags={VERSION_TAG: "1"})
-    assert found["older-agent"].startswith("the older agent on n1 (api) cannot read it")
-    assert "older-agent" not in await findings(backend)
-
-
-@pytest.mark.parametrize(
-    ("written", "effect"),
-    [
-        (custom(), "denies the calls that the policy matches"),
-        (checked_route(external_auth(), parent=EDGE), "responds with 500"),
-    ],
-)
-async def test_an_older_agent_that_cannot_ask_a_provider_is_named(written, effect):
-    proposed, older = entries(json.dumps(written)), CURRENT | {VERSION_TAG: "0.3.0"}
-    backend = await with_provider(providers())
-    assert await findings(backend, *proposed) == {}
-    assert effect in (await findings(backend, *proposed, tags=older))["older-agent"]
-    old = {"build": "1.20.0:mesh"}  # release 0.1.0 has no version tag
-    assert "allows requests unchecked" in (await findings(backend, *proposed, tags=old))["older-agent"]
-    notes = await PolicyChecks(lambda: {"n1": older}).of_resources(backend, proposed, proposed, ReadOptions())
-    assert [one.code for one in notes] == ["older-agent"]
-
-
-async def test_an_older_agent_that_cannot_detect_protocols_is_named():
-    backend, older = await cluster(), CURRENT | {VERSION_TAG: "0.3.0"}
-    assert await findings(backend, defaults("auto")) == {}
-    assert (
-        "n1 treats the protocol of api as tcp" in (await findings(backend, defaults("auto"), tags=older))["older-agent"]
-    )
-    notes = await PolicyChecks(lambda: {"n1": older}).caused_by(backend, [defaults("auto")])
-    assert [one.code for one in notes] == ["older-agent"]
-
-
-@pytest.mark.parametrize(("config", "codes"), [({}, ["no-detection"]), ({"protocol": "tcp"}, [])])
-async def test_proxy_defaults_that_omit_auto_are_noted(config, codes):
-    backend = await cluster(ConfigEntry("proxy-defaults", "global", {"Config": {"protocol": "auto"}}))
-    notes = await PolicyChecks(dict).caused_by(backend, [ConfigEntry("proxy-defaults", "global", {"Config": config})])
-    assert [one.code for one in notes] == codes
-
-
-def test_detection_is_suggested_for_relayed_services_without_a_protocol():
-    edges = (("api", "tcp"), ("db", "tcp"), ("shop", "http"))
-    rows = tuple(EdgeRow(source="web", destination=name, protocol=kind) for name, kind in edges)
-    traffic = Traffic(window_s=60, missing=(), edges=rows, services=())
-    (found,) = suggest_detection(traffic, [Defaults("db", "tcp")])
-    assert (found.level, found.text.partition(" are")[0]) == ("well", "calls to api")
-    assert not list(suggest_detection(traffic, [Defaults("global", config={"protocol": "tcp"})]))
-
-
-def test_the_default_ejection_is_suggested_until_the_cluster_has_decided():
-    traffic = Traffic(window_s=60, missing=(), edges=(EdgeRow(source="web", destination="api"),), services=())
-    (found,) = suggest_ejection(traffic, [Defaults("global", config={"protocol": "auto"})])
-    assert (found.level, "avoid_unhealthy_instances = true" in found.advice) == ("well", True)
-    assert not list(suggest_ejection(traffic, [Defaults("global", config={"avoid_unhealthy_instances": False})]))
-
-
 async def test_a_tcp_service_that_an_extension_closes_is_named():
     backend = await cluster(*entries(json.dumps(extension())), protocol="tcp")
     assert list(await findings(backend)) == ["needs-http"]
-
-
-async def test_an_older_agent_is_named_beside_an_invalid_resource():
-    backend = await cluster(stored("AuthorizationPolicy", {"rules": [{"from": [{"source": {"principals": []}}]}]}))
-    found = await findings(backend, tags={VERSION_TAG: "1"})
-    assert found["older-agent"] == "the older agent on n1 (api) may not fail closed"
-    assert list(await findings(backend)) == ["invalid-resource"]
-
-
-async def test_an_older_agent_ignores_a_deny_for_an_external_host():
-    entry = applied("ServiceEntry", {"hosts": ["db.example"], "ports": [{"number": 1}], "resolution": "DNS"})
-    deny = entries("{Kind: service-intentions, Name: db.example, Sources: [{Name: api, Action: deny}]}")
-    backend = await cluster(entry, *deny)
-    assert await findings(backend) == {}
-    assert await findings(backend, tags={VERSION_TAG: "1"}) == {"older-agent": "the older agent on n1 (api) ignores it"}
-
-
-@pytest.mark.parametrize(
-    ("entry", "ignored"),
-    [
-        (ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_3"}}}), "TLSMinVersion"),
-        (ConfigEntry("mesh", "mesh", {"TLS": {"Incoming": {"TLSMinVersion": "TLSv1_2"}}}), ""),
-        (ConfigEntry("service-defaults", "api", {"MaxRequestHeadersKB": 8}), "MaxRequestHeadersKB"),
-        (ConfigEntry("service-defaults", "on-no-older-agent", {"MaxRequestHeadersKB": 8}), ""),
-        (ConfigEntry("proxy-defaults", "global", {"Config": {"max_request_body_bytes": 8}}), "max_request_body_bytes"),
-        (
-            ConfigEntry("terminating-gateway", "out", {"Services": [{"Name": "db", "AllowedAddresses": ["::/0"]}]}),
-            "Allowed",
-        ),
-    ],
-)
-async def test_a_stored_restriction_is_reported_while_an_agent_with_its_proxies_ignores_it(entry, ignored):
-    backend = await cluster(entry)
-    await backend.apply(Register(Node("n1", "10.0.0.1"), service=Service("out", "out", kind="terminating-gateway")))
-    found = await findings(backend, tags=CURRENT | {VERSION_TAG: "0.3.0"})
-    assert [(code, ignored in one) for code, one in found.items()] == [("older-agent", True)] * bool(ignored)
-    assert await findings(backend) == {}
 
 
 DENY_CHECKS = {"Kind": "service-intentions", "Name": "authz", "Sources": [{"Name": "*", "Action": "deny"}]}
@@ -286,7 +171,7 @@ async def test_a_login_with_openid_connect_gives_its_gateway_claims(required, is
     assert ("no-request-authentication" in await findings(backend, policy)) == is_reported
 
 
-@pytest.mark.parametrize(("tags", "has_note"), [({}, False), ({ENVOY_TAG: "1"}, True), ({VERSION_TAG: "0.3.0"}, True)])
+@pytest.mark.parametrize(("tags", "has_note"), [({}, False), ({ENVOY_TAG: "1"}, True)])
 async def test_only_a_datacenter_that_may_have_an_envoy_gets_notes_about_it(tags, has_note):
     backend, checks = await with_provider(), PolicyChecks(lambda: {"n1": CURRENT, "n2": CURRENT | tags})
     rule = {"when": [{"key": "request.headers[x-request-id]", "values": ["a"]}]}

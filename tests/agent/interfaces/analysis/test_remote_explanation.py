@@ -5,8 +5,6 @@ import trio
 from msgspec.structs import replace
 
 from agent.common.rpc.calls import EdgesGathered
-from agent.common.rpc.failures import unknown_to_server
-from agent.host.sidecars.remote_reads import REMOTE_QUERIES
 from agent.interfaces.analysis.changes import traffic_changes
 from agent.interfaces.analysis.checks.traffic_config import analyse
 from agent.interfaces.analysis.explanation import ExplainedRequest, explain
@@ -97,7 +95,7 @@ def problems(found):
     ("commands", "mode", "hop", "text"),
     [
         ((), "", "cluster", "the datacenter dc2 is unknown"),
-        ((cluster(roots_pem=(), problem="it runs an earlier release"),), "", "cluster", "an earlier release"),
+        ((cluster(roots_pem=(), problem="its servers do not respond"),), "", "cluster", "do not respond"),
         ((cluster(roots_pem=()),), "", "trust bundle", "have not arrived"),
         ((cluster(gateways=(GATEWAY,)), imported()), "local", "local gateway", "this datacenter has no mesh gateway"),
         ((cluster(), imported()), "remote", "remote gateway", "the datacenter dc2 has no mesh gateway"),
@@ -132,19 +130,6 @@ async def test_the_decision_of_an_unreachable_or_silent_datacenter_is_unknown(au
     await backend.write(cluster())
     backend.other.read = lambda *_: trio.sleep_forever()
     assert f"within {WAN_WAIT_S:g} s" in (await explained(backend)).admission.reason
-
-
-async def test_older_local_servers_are_the_failing_hop():
-    backend = await site()
-    read = backend.read
-
-    async def older(query, options):
-        if isinstance(query, REMOTE_QUERIES):
-            raise unknown_to_server("query", type(query).__name__)
-        return await read(query, options)
-
-    backend.read = older
-    assert "earlier release" in (await explained(backend)).remote_paths[0].hops[0].text
 
 
 async def test_connections_that_fail_are_attributed_to_the_network():

@@ -4,8 +4,6 @@ import json
 
 import pytest
 
-from agent.cluster.gossip.security_tags import INTENTIONS_TAG
-from agent.cluster.gossip.servers import VERSION_TAG
 from agent.common.definitions.resources import read_resources
 from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.analysis.checks.routes import route_findings
@@ -22,7 +20,6 @@ from tests.support.state.state_backend import MemoryBackend
 
 TO_API = [{"destination": {"host": "api"}}]
 PORTS = (ServicePort("http", 8080, default=True), ServicePort("grpc", 9090))
-MEMBERS = {"new": {VERSION_TAG: "1", INTENTIONS_TAG: "inherit"}, "old": {VERSION_TAG: "1"}}
 
 
 def resource(kind, namespace="default", **spec):
@@ -70,32 +67,8 @@ async def explained(backend, *proposed, caller="web", service="api", **request):
 async def test_a_route_is_checked_against_the_namespaces_of_its_service(homes, code, text):
     backend = await catalog(*(sidecar("api", home) for home in homes))
     route = resource("VirtualService", "prod", hosts=["api"], http=[{"route": TO_API}])
-    found = await route_findings(backend, [route], MEMBERS)
+    found = await route_findings(backend, [route])
     assert [(one.code, one.text) for one in found] == ([(code, text)] if code else [])
-
-
-@pytest.mark.parametrize(
-    ("kind", "spec", "effect"),
-    [
-        ("VirtualService", {"hosts": ["api"], "http": [{"match": [{"port": 9090}], "route": TO_API}]},
-         "applies the routes of one port to the default port"),
-        ("VirtualService", {"hosts": ["api"], "tcp": [{"route": TO_API}]}, "ignores TCP and TLS routes"),
-        ("DestinationRule", {"host": "api", "exportTo": ["."]}, "ignores exportTo"),
-        ("DestinationRule", {"host": "api", "trafficPolicy": {"portLevelSettings": [{"port": {"number": 9090}}]}},
-         "ignores portLevelSettings"),
-    ],
-)  # fmt: skip
-async def test_agents_that_misread_a_resource_are_named(kind, spec, effect):
-    backend, entry = await catalog(sidecar("api", ports=PORTS)), resource(kind, **spec)
-    (found,) = await route_findings(backend, [entry], MEMBERS)
-    assert (found.code, found.text) == ("older-caller", f"callers of api on old have an older agent, which {effect}")
-    assert not await route_findings(backend, [entry], {"new": MEMBERS["new"]})
-
-
-@pytest.mark.parametrize(("gateways", "codes"), [([], ["older-caller"]), (["edge"], [])])
-async def test_agents_that_skip_the_delegates_of_a_sidecars_route_are_named(gateways, codes):
-    entry = resource("VirtualService", hosts=["api"], gateways=gateways, http=[{"delegate": {"name": "part"}}])
-    assert [one.code for one in await route_findings(await catalog(), [entry], MEMBERS)] == codes
 
 
 @pytest.mark.parametrize(

@@ -2,9 +2,6 @@
 
 import pytest
 
-from mesh.errors import TooNew
-from mesh.model.formats import level_of
-
 WEB = {
     "Node": "n1",
     "Address": "10.0.0.1",
@@ -295,27 +292,6 @@ async def test_several_ports_and_untyped_upstreams_come_back_as_sent(api):
     assert not row["Service"]["Proxy"]["Upstreams"][0].get("DestinationType")
     again = await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": row["Service"]})
     assert again.status_code == 200, again.text
-
-
-async def test_beside_older_servers_an_upstream_has_a_type_and_several_ports_are_rejected(api, monkeypatch):
-    apply = api.backend.apply
-
-    async def apply_as_older(command):
-        if level_of(command):
-            raise TooNew("server s1 would lose part of this")
-        return await apply(command)
-
-    monkeypatch.setattr(api.backend, "apply", apply_as_older)
-    proxy = {"DestinationServiceName": "web", "Upstreams": [{"DestinationName": "db", "LocalBindPort": 9191}]}
-    service = {"Service": "web", "Kind": "connect-proxy", "Port": 1, "Proxy": proxy}
-    assert (await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": service})).status_code == 200
-    operation = {"Verb": "set", "Node": "n", "Service": service | {"ID": "web-2"}}
-    assert (await api.put("/v1/txn", [{"Service": operation}])).status_code == 200
-    for row in (await api.get("/v1/health/service/web")).json():
-        assert row["Service"]["Proxy"]["Upstreams"][0]["DestinationType"] == "service"
-    several = service | {"Port": 0, "Ports": [{"Name": "a", "Port": 1}]}
-    response = await api.put("/v1/catalog/register", {"Node": "n", "Address": "a", "Service": several})
-    assert (response.status_code, response.text) == (500, "server s1 would lose part of this")
 
 
 @pytest.mark.parametrize(

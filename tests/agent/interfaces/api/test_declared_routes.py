@@ -10,7 +10,7 @@ from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.middleware.permissions import with_permission_checks
 from tests.support.host.needs import needs_history
 from tests.support.state.declared_routes import PERMISSIONS
-from tests.tools.record_release import run_in_release
+from tests.tools.record_release import RELEASES, run_in_release
 
 
 class Things(Endpoints):
@@ -56,11 +56,9 @@ def test_a_permission_names_only_parameters_of_its_own_path():
 @needs_history
 def test_released_routes_keep_their_permissions():
     script = (
-        "import json; from agent.api.middleware.permissions import PERMISSIONS\n"
+        "import json; from tests.support.state.declared_routes import PERMISSIONS\n"
         "print(json.dumps([*PERMISSIONS.items()]))"
     )
-    released = json.loads(run_in_release("17cc1e85", script))
+    released = json.loads(run_in_release(RELEASES[-1], script))
     assert len(released) > 200
-    changed = {key[1] for key, former in released if json.dumps(PERMISSIONS[*key]) != json.dumps(former)}
-    opened_to_teams = {f"/v1/resources{rest}" for rest in ("", "/:name", "/analysis", "/changes", "/explanation")}
-    assert changed == opened_to_teams
+    assert [key for key, former in released if json.dumps(PERMISSIONS[*key]) != json.dumps(former)] == []

@@ -1,15 +1,13 @@
 """An error's code and position reach the caller through RPC and HTTP, and choose the hint that a command prints."""
 
 import httpx
-import msgspec
 import pytest
 
 from agent.cli.common.client import Api, ErrorResponse
 from agent.common.http.errors import error_response
 from agent.common.parsing.error_texts import code_of_text
-from agent.common.rpc.failures import error_to_failure, failure_to_error, is_unknown_to_server, unknown_to_server
-from agent.common.rpc.frames import Failure
-from mesh.errors import CODE_HEADER, POSITION_HEADER, Code, OverBudget, PermissionDenied, Position, Refused
+from agent.common.rpc.failures import error_to_failure, failure_to_error
+from mesh.errors import CODE_HEADER, POSITION_HEADER, Code, PermissionDenied, Position, Refused
 
 UNREADABLE = Refused("the file cannot be read: [Errno 13] Permission denied: '/data/acl-bootstrap-reset'")
 ROUTES = """Kind: service-defaults
@@ -25,13 +23,6 @@ Kind: service-splitter
 Name: db
 Splits: [{Weight: 100}]
 """
-
-
-class ReleasedFailure(msgspec.Struct, tag="failure", array_like=True):
-    request_id: int
-    kind: str
-    text: str
-    leader_id: str | None = None
 
 
 def raised_in_a_command(status, text, headers=()):
@@ -59,18 +50,6 @@ def test_a_hint_depends_on_the_code_and_not_on_the_words():
 
 def test_a_code_of_a_later_release_gets_no_hint():
     assert str(raised_in_a_command(500, "ACL not found", {CODE_HEADER: "later"})).endswith("ACL not found")
-
-
-def test_errors_keep_their_meaning_through_a_server_that_sends_no_codes():
-    def forwarded(error):
-        released = msgspec.msgpack.decode(msgspec.msgpack.encode(error_to_failure(1, error)), type=ReleasedFailure)
-        return failure_to_error(msgspec.msgpack.decode(msgspec.msgpack.encode(released), type=Failure), "server")
-
-    assert is_unknown_to_server(forwarded(unknown_to_server("the server", "a query")))
-    assert forwarded(OverBudget(7)).retry_after_s == 7
-    assert forwarded(PermissionDenied("not yours")).code == Code.PERMISSION_DENIED
-    assert forwarded(Refused('invalid session "a"')).code == Code.INVALID_SESSION
-    assert forwarded(UNREADABLE).code == Code.OTHER
 
 
 @pytest.mark.parametrize(

@@ -164,6 +164,7 @@ async def test_permissions_take_snake_case_and_come_back_as_stored(api):
 
 
 async def test_the_deprecated_endpoints_work_by_id(api):
+    await api.backend.apply(FormatsBegin(LEVEL))
     body = {"SourceName": "a", "DestinationName": "b", "SourceType": "consul", "Action": "allow"}
     created = await api.http.post("/v1/connect/intentions", json=body)
     path = "/v1/connect/intentions/" + created.json()["ID"]

@@ -10,7 +10,7 @@ from agent.interfaces.analysis.checks import cluster
 from agent.interfaces.analysis.checks.finding import Finding
 from mesh.acl import results
 from mesh.acl.authorizer import AclAuthorizer
-from mesh.errors import MeshError
+from mesh.findings import kinds
 from mesh.model.acl import Rule
 from mesh.model.command import EntriesApply
 from mesh.model.query import GetCatalogSummary
@@ -71,7 +71,7 @@ async def test_a_dead_application_and_a_silent_agent_are_both_named(api, silent,
 
     async def check():
         overview = msgspec.convert((await api.get("/v1/mesh/overview")).json(), cluster.Overview)
-        members = Finding("cluster", "members", "warning", f"1 failed: {silent}")
+        members = Finding.of(kinds.MEMBERS_FAILED, f"1 failed: {silent}")
         return cluster.with_node_outages([members, *cluster.check_services(overview)])
 
     host, service = await check()
@@ -121,20 +121,6 @@ async def test_a_blocking_query_returns_on_the_next_change(api):
     ((found, newer),) = seen
     assert found["api"]["Critical"] == 1
     assert int(newer) > int(index)
-
-
-async def test_the_catalog_is_read_from_servers_that_have_no_summary(api, monkeypatch):
-    await register(api, "n1", service={"Service": "api"}, checks=[UP, down("api")])
-    new, index = await services(api)
-    read = api.backend.read
-
-    async def read_as_before(query, options):
-        if isinstance(query, GetCatalogSummary):
-            raise MeshError("undecodable message of 60 bytes: Invalid value 'GetCatalogSummary'")
-        return await read(query, options)
-
-    monkeypatch.setattr(api.backend, "read", read_as_before)
-    assert await services(api) == (new, index)
 
 
 async def test_services_and_nodes_that_a_caller_may_not_read_are_not_in_the_sums(api):

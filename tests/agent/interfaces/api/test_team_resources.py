@@ -40,7 +40,7 @@ from tests.support.resources.ext_authz import custom, external_auth, providers
 from tests.support.resources.long_lists import lists_of, longest_list
 from tests.support.state.acl_states import rights, rules
 from tests.support.state.described_responses import client_of
-from tests.tools.record_release import run_in_release
+from tests.tools.record_release import RELEASES, run_in_release
 
 pytestmark = pytest.mark.slow
 
@@ -402,7 +402,7 @@ def test_the_servers_authorize_resources_themselves():
 
     own, other = (read(of_service(name)).accepted[0].entry for name in ("shop", "billing"))
     assert authorize(own) == EntriesApply()
-    two_faced = ConfigEntry(own.kind, own.name, own.body | {"spec": other.body["spec"], "full_spec": own.body["spec"]})
+    two_faced = ConfigEntry(own.kind, own.name, own.body | {"full_spec": other.body["spec"]})
     for entry in (other, two_faced, ConfigEntry(own.kind, other.name, own.body)):
         with pytest.raises(PermissionDenied):
             authorize(entry)
@@ -767,15 +767,15 @@ print(json.dumps([bool(read_resources({"": text.encode()}).accepted) for text in
 SCHEMAS = {kind.name: kind for kind in ALL_KINDS if kind.name in TEAM_KINDS}
 
 
-def longest_in_0_8(lists):
-    """Return a manifest for each kind and path, with a list as long as 0.8.0 allows a team, if 0.8.0 accepts it."""
-    limits = [int(limit) for limit in run_in_release("174bd849", RELEASED_LIMITS).split()]
+def longest_released(lists):
+    """Return a manifest for each kind and path, with the longest list that the previous release accepts."""
+    limits = [int(limit) for limit in run_in_release(RELEASES[-1], RELEASED_LIMITS).split()]
     texts = {(kind, path): longest_list(SCHEMAS[kind], path, *limits) for kind, path in lists}
-    accepted = json.loads(run_in_release("174bd849", RELEASED_READER, json.dumps([*texts.values()]).encode()))
+    accepted = json.loads(run_in_release(RELEASES[-1], RELEASED_READER, json.dumps([*texts.values()]).encode()))
     return {key: text for (key, text), is_accepted in zip(texts.items(), accepted, strict=True) if is_accepted}
 
 
-async def test_a_team_applies_as_many_hosts_and_rules_as_in_0_8(send):
+async def test_a_team_applies_as_many_hosts_and_rules_as_in_the_previous_release(send):
     lists = {
         ("VirtualService", ("hosts",)): 5000,
         ("VirtualService", ("http",)): 1000,
@@ -783,7 +783,7 @@ async def test_a_team_applies_as_many_hosts_and_rules_as_in_0_8(send):
         ("HTTPRoute", ("rules",)): 1000,
         ("DestinationRule", ("subsets",)): 2000,
     }
-    texts = longest_in_0_8(lists)
+    texts = longest_released(lists)
     for (kind, (field,)), least in lists.items():
         text = texts[kind, (field,)]
         assert len(json.loads(text)["spec"][field]) >= least
@@ -793,6 +793,6 @@ async def test_a_team_applies_as_many_hosts_and_rules_as_in_0_8(send):
 
 @pytest.mark.full_size
 @pytest.mark.parametrize("kind", SCHEMAS)
-def test_every_single_list_may_be_as_long_as_in_0_8(kind):
-    texts = longest_in_0_8((kind, path) for path in lists_of(SCHEMAS[kind].spec))
+def test_every_single_list_may_be_as_long_as_in_the_previous_release(kind):
+    texts = longest_released((kind, path) for path in lists_of(SCHEMAS[kind].spec))
     assert not {key: faults for key, text in texts.items() if (faults := read_resources({"": text.encode()}).faults)}

@@ -146,11 +146,6 @@ async def test_changes_are_listed_newest_first():
     assert [change["What"] for change in shown["Changes"]] == ["leader", "check"]
 
 
-async def test_a_leader_without_this_call_causes_no_failure():
-    shown = await ask("/v1/mesh/traffic", signals=None)
-    assert (shown["Edges"], shown["Missing"]) == ([], ["n1", "n2"])
-
-
 async def test_denied_tcp_connections_are_not_also_counted_as_failed():
     denied = EdgeMetrics("web", "db", "tcp", 1.0, Counts(61, failed=19, denied=61))
     failing = EdgeMetrics("api", "db", "tcp", 1.0, Counts(10, failed=7, overflowed=7))
@@ -164,7 +159,6 @@ async def test_external_hosts_are_shown_only_for_readable_callers():
     signals = TrafficMetrics(egress=tuple(EgressRow(key, 1, 60.0) for key in keys))
     shown = await ask("/v1/mesh/egress", rights=AclAuthorizer([Rule("service", "web", False, "read")]), signals=signals)
     assert ([row["Host"] for row in shown["Hosts"]], shown["Missing"]) == (["web.example"], ["<hidden>"])
-    assert (await ask("/v1/mesh/egress", signals=TrafficMetrics()))["Missing"] == ["n1", "n2"]  # an older leader
 
 
 def instance(node: str, service: str = "api", **fields) -> InstanceMetrics:

@@ -4,10 +4,8 @@ import base64
 
 import pytest
 
-from agent.common.http.messages import require_applied
-from mesh.errors import CODE_HEADER, Refused
-from mesh.model.command import RESULT_CODEC, Transaction
-from mesh.wire import encode
+from mesh.errors import CODE_HEADER
+from mesh.model.command import Transaction
 
 
 async def test_results_and_errors_match_consuls(api):
@@ -149,20 +147,3 @@ async def test_a_tree_can_be_read_before_and_after_a_write_and_many_trees_togeth
 async def test_the_code_of_an_error_does_not_depend_on_its_text(api, operation, code):
     failed = await api.put("/v1/txn", [{"KV": operation}])
     assert (failed.status_code, failed.headers[CODE_HEADER]) == (409, code)
-
-
-async def test_the_errors_of_a_0_6_0_server_get_their_code_from_the_text(api, monkeypatch):
-    reason = 'invalid session "s"'
-    results = [
-        {"type": "Rejected", "index": 7, "reason": reason},
-        {"type": "Applied", "index": 7, "ok": False, "transaction": {"errors": [{"position": 0, "reason": reason}]}},
-    ]
-
-    async def apply(_command):
-        return RESULT_CODEC.decode(encode(results.pop()))
-
-    monkeypatch.setattr(api.backend, "apply", apply)
-    assert (await api.put("/v1/txn", [{"KV": {"Verb": "set", "Key": "k"}}])).headers[CODE_HEADER] == "invalid_session"
-    with pytest.raises(Refused) as raised:
-        require_applied(await apply(None))
-    assert raised.value.code == "invalid_session"

@@ -161,7 +161,7 @@ function row(page, one) {
 /** @param {Seen} one */
 function answer(one) {
   const called = one.GrpcStatus ? ` gRPC ${visible(one.GrpcStatus)}` : "";
-  const isFailed = one.Outcome ? ["failure", "cancelled"].includes(one.Outcome) : one.Status >= 500; // older agents send none
+  const isFailed = ["failure", "cancelled"].includes(one.Outcome);
   const isRefused = /^denied/.test(one.Decision);
   const tone = isFailed || isRefused ? "failing" : one.Outcome === "client_error" || one.Status >= 400 ? "warning" : "well";
   return state(tone, one.Status ? `${one.Status}${called}${isRefused ? " denied" : ""}` : one.Method ? "no response" : isFailed ? "failed" : "closed");
