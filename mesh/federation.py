@@ -5,9 +5,6 @@ from typing import Protocol
 
 from mesh.ca.authority import trust_domain
 from mesh.causes import Cause, Caused
-from mesh.model.formats import knows
-
-IMPORTS_FORMAT = "RemoteClusterSet"
 
 
 class RemoteServer(Protocol):
@@ -19,8 +16,6 @@ class RemoteServer(Protocol):
     def alive(self) -> bool: ...
     @property
     def left(self) -> bool: ...
-    @property
-    def formats(self) -> int: ...
     @property
     def cluster_id(self) -> str: ...
 
@@ -49,8 +44,4 @@ def import_problem(servers: Sequence[RemoteServer], trusted: str = "", offered: 
     if former and offered not in ("", trusted):  # from a server whose tags do not name its cluster yet
         text = f"a server of another cluster than {former[0].name} has responded; give each datacenter its own name"
         return Caused(text, Cause.SPLIT_DATACENTER)
-    older = [one.name for one in alive if not knows(one.formats, IMPORTS_FORMAT)]
-    if older:
-        text = f"its server {older[0]} runs an earlier release, which cannot serve calls between datacenters"
-        return Caused(text, Cause.EARLIER_RELEASE)
     return ""

@@ -7,6 +7,7 @@ that finds its own certificate among them stores the notice, stops serving as a 
 
 import logging
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from pathlib import Path
 from typing import Final
 
@@ -17,7 +18,6 @@ from agent.cluster.gossip.driver import GossipDriver
 from agent.cluster.gossip.servers import ServerList
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, RevocationNoticeCall, decode_result
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.common.rpc.port_tls import PortTls
 from agent.server.ca.agent_authority import trust_of
 from agent.server.ca.node_names import is_revoked
@@ -151,17 +151,12 @@ class RevokedServers:
         if (settings := self._port.dial(address)) is None:
             return
         notice = RevocationNoticeCall(trust=trust_of(self._store, self._unix_time_s()), servers=servers)
-        pool, outcome = RpcPool(self._rng, context=settings.context, is_server=True), ""
+        pool, is_fenced = RpcPool(self._rng, context=settings.context, is_server=True), False
         async with trio.open_nursery() as nursery:
             await nursery.start(pool.run)
-            try:
-                if decode_result(notice, await pool.call(address, CALLS.encode(notice), timeout_s=CALL_S)):
-                    outcome = "it accepts no more writes"
-            except MeshError as error:
-                if is_unknown_to_server(error):
-                    outcome = "it is older than 0.6.0, and may accept writes until you stop it"
+            with suppress(MeshError):
+                is_fenced = decode_result(notice, await pool.call(address, CALLS.encode(notice), timeout_s=CALL_S))
             nursery.cancel_scope.cancel()
-        if outcome:
-            self._once.log(
-                address, logging.WARNING, "a revoked server is running at %s; %s", join_address(address), outcome
-            )
+        if is_fenced:
+            text = "a revoked server is running at %s; it accepts no more writes"
+            self._once.log(address, logging.WARNING, text, join_address(address))

@@ -22,7 +22,7 @@ from mesh.state.store import Store
 _LOG = logging.getLogger("mesh.journal")
 
 LOOK_S = 1.0
-RETRY_S = 5.0  # also applies while the leader runs an older version without a journal
+RETRY_S = 5.0
 
 
 class JournalKeeper:

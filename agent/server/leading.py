@@ -54,9 +54,9 @@ def make_duties(
     sessions: SessionKeeper,
     tokens: ServerTokens,
     begin_agent_tls: Callable[[], Awaitable[None]],
-    members: Callable[[], tuple[Member, ...]] | None = None,
+    members: Callable[[], tuple[Member, ...]],
 ) -> LeaderDuties:
-    """Create the tasks that `server` runs while it leads. By default, `members` are those that gossip."""
+    """Create the tasks that `server` runs while it leads."""
     store, raft, commit = server.store, server.raft, writes.commit
     entries, initial = configured_entries(config.bootstrap_entries), initial_entries(config)
     return LeaderDuties(
@@ -68,7 +68,7 @@ def make_duties(
         catalog=CatalogReconciler(
             store=store,
             commit=commit,
-            members=members or server.gossip.members,
+            members=members,
             datacenter=config.datacenter,
             own_name=config.node_name,
             reconnect=server.gossip.reconnect,

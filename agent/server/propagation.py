@@ -10,7 +10,7 @@ from typing import Final, Protocol
 
 import trio
 
-from agent.cluster.gossip.servers import PIN_TAG, ServerMember, agent_level, is_below
+from agent.cluster.gossip.servers import PIN_TAG, VERSION_TAG, ServerMember
 from agent.cluster.state.follow import Settle
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, Confirmations, ConfirmCall, PropagationCall, decode_result
@@ -19,14 +19,12 @@ from agent.server.proxy_status import Server as ProxyStatusServer
 from agent.server.subscriptions.server import SubscriptionServer
 from agent.system.polling import poll_until
 from agent.system.turn import Turn
-from mesh.agent_levels import LEVEL_0_6
 from mesh.errors import LimitExceeded, MeshError, NoLeader
-from mesh.gossip.members import Member
 from mesh.model.check import SERF_HEALTH_ID
 from mesh.model.query import ListRemoteClusters
 from mesh.names import fold
 from mesh.state import queries
-from mesh.subscriptions.propagation import WAIT_S_MAX, HostState, Propagation, UnconfirmedHost
+from mesh.subscriptions.propagation import WAIT_S_MAX, Propagation, UnconfirmedHost
 
 WAITS_MAX: Final = 1024  # on one server
 HOLD_S: Final = 0.25  # a server then returns the confirmations that it has, and is asked again for the rest
@@ -126,17 +124,14 @@ class PropagationWaits:
                             nursery.start_soon(partial(self._ask, work, server, is_own=False))
                     await trio.sleep(MEMBERS_S)
                     for member in self._server.members():
-                        if member.name in work.awaited and (state := _known_state(member)):
-                            work.close(member.name, UnconfirmedHost(node=member.name, state=state))
+                        if member.name in work.awaited and member.status != "alive":
+                            work.close(member.name, UnconfirmedHost(node=member.name, state="down"))
 
     async def _find_hosts(self, work: _Round) -> None:
-        """List the hosts with proxies. While a server is too old to ask its subscribers, list only such servers."""
-        store, members, turn = self._server.store, self._server.members(), Turn()
-        servers = {one.name for one in self._server.servers.all() if one.alive}
-        older = [one.name for one in members if one.name in servers and is_below(LEVEL_0_6, one.tags)]
-        work.unconfirmed += (UnconfirmedHost(node=node, state="too old") for node in older)
-        by_key = {fold(one.name): one for one in members}
-        for key, row in () if older else tuple(store.catalog.nodes.items()):
+        """List the hosts with proxies."""
+        store, turn = self._server.store, Turn()
+        by_key = {fold(one.name): one for one in self._server.members()}
+        for key, row in tuple(store.catalog.nodes.items()):
             await turn.share()
             catalog, member = store.catalog, by_key.get(key)
             if not any(catalog.services[key, one].kind for one in catalog.service_keys_on(key)):
@@ -145,11 +140,13 @@ class PropagationWaits:
                 check = catalog.checks.get((key, fold(SERF_HEALTH_ID)))
                 if check is not None and check.status == "passing":
                     work.awaited.add(row.node)
+            elif VERSION_TAG not in member.tags:  # an agent of Serf or Consul, which runs no proxy of Mesh
+                continue
             elif member.status != "left" and not is_revoked(store, member.name, member.tags.get(PIN_TAG, "")):
-                if state := _known_state(member):
-                    work.unconfirmed.append(UnconfirmedHost(node=member.name, state=state))
-                else:
+                if member.status == "alive":
                     work.awaited.add(member.name)
+                else:
+                    work.unconfirmed.append(UnconfirmedHost(node=member.name, state="down"))
 
     async def _ask(self, work: _Round, server: ServerMember, *, is_own: bool) -> None:
         """Collect the confirmation of a server's own proxies, or else those of its subscribers, until cancelled."""
@@ -180,10 +177,3 @@ class PropagationWaits:
             faults = {node: one.faults for node, one in asked.items() if one.confirmed >= mark}
             return Confirmations(mark=mark, faults=faults)
         return Confirmations()
-
-
-def _known_state(member: Member) -> HostState | None:
-    """Return why a member cannot confirm, or None if it can."""
-    if member.status != "alive":
-        return "down"
-    return "too old" if (agent_level(member.tags) or 0) < LEVEL_0_6 else None

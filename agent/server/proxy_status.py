@@ -14,7 +14,7 @@ from typing import Final, Protocol
 
 import trio
 
-from agent.cluster.gossip.servers import PIN_TAG, VERSION_TAG, ServerList, agent_level
+from agent.cluster.gossip.servers import PIN_TAG, VERSION_TAG, ServerList
 from agent.cluster.state.guard import Guard
 from agent.common.rpc.calls import ClusterProxies, DiagnosticsCall, EdgesGatherCall, ProxyStatusCall
 from agent.common.telemetry import Metrics
@@ -23,7 +23,6 @@ from agent.server.ca.node_names import is_revoked
 from agent.server.state.backend import ServerBackend
 from agent.system.ticks import tick_after
 from agent.system.turn import Turn
-from mesh.agent_levels import LEVEL_0_3
 from mesh.errors import MeshError
 from mesh.gossip.members import Member
 from mesh.names import fold
@@ -35,7 +34,7 @@ _LOG = logging.getLogger("mesh.subscriptions")
 
 REFRESH_S: Final = 10.0
 NAMED_MAX: Final = 100  # stale agents with a time series of their own
-_EDGES_SINCE_S: Final = 1.0  # older agents take the query for one about their traffic in this window
+_EDGES_SINCE_S: Final = 1.0  # the call requires a window, although it returns no traffic
 
 
 class Server(Protocol):
@@ -76,9 +75,8 @@ class ProxyStatuses:
 
     async def _refresh(self) -> None:
         started, streams = trio.current_time(), await self._streams()
-        members = () if streams is None else self._server.members()
-        streams = streams or {}
-        tracked = [one for one in members if one.status in ("alive", "failed") and _can_subscribe(one)]
+        members = self._server.members()
+        tracked = [one for one in members if one.status in ("alive", "failed") and VERSION_TAG in one.tags]
         # From `started` on, the time passed in waiting for a server that did not respond, and proves nothing.
         self._contacts.update({one.name: streams.get(one.name, streams.get(one.address)) for one in tracked}, started)
         ages_s = self._ages_s = self._contacts.ages_s(started)
@@ -90,14 +88,10 @@ class ProxyStatuses:
             and not is_revoked(self._server.store, one.name, one.tags.get(PIN_TAG, ""))  # it is cut off on purpose
         }
 
-    async def _streams(self) -> dict[str, float] | None:
-        """Return the age of each agent's newest stream, or None while a server is too old to report its streams."""
-        if not all(one.has_subscriptions for one in self._server.servers.all() if one.alive):
-            return None
+    async def _streams(self) -> dict[str, float]:
+        """Return the age of each agent's newest stream."""
         streams: dict[str, float] = {}
         for report in await self._server.backend.ask(DiagnosticsCall(with_streams=True)):
-            if report.streams is None and not report.error:
-                return None
             for agent, age_s in (report.streams or {}).items():
                 streams[agent] = min(age_s, streams.get(agent, age_s))
         return streams
@@ -108,7 +102,7 @@ class ProxyStatuses:
         await self._refresh()
         authorizer = await server.guard.rights(call.asker, call)
         reported = {report.node: report for report in gathered.proxies}
-        nodes, stale, untracked, is_filtered = [], {}, [], False
+        nodes, stale, is_filtered = [], {}, False
         for member in sorted(server.members(), key=lambda one: one.name):
             await turn.share()
             node = member.name
@@ -117,8 +111,6 @@ class ProxyStatuses:
                 continue
             if node in self._stale:
                 stale[node] = self._stale[node]
-            elif member.status == "alive" and VERSION_TAG in member.tags and node not in self._ages_s:
-                untracked.append(node)
             state = AGENT_DOWN if member.status != "alive" else STALE if node in stale else ""
             catalog, key = server.store.catalog, fold(node)
             registered = (catalog.services[key, one] for one in catalog.service_keys_on(key))
@@ -133,8 +125,4 @@ class ProxyStatuses:
                 errors, is_filtered = (), True
             if proxies or errors:
                 nodes.append(NodeProxies(node, tuple(proxies), errors))
-        return ClusterProxies(tuple(nodes), stale, is_filtered, tuple(untracked))
-
-
-def _can_subscribe(member: Member) -> bool:
-    return (agent_level(member.tags) or 0) >= LEVEL_0_3
+        return ClusterProxies(tuple(nodes), stale, is_filtered)

@@ -6,7 +6,6 @@ from collections.abc import Callable, Iterable, Mapping
 from agent.cluster.gossip.driver import GossipDriver
 from agent.cluster.gossip.servers import parse_server
 from agent.system.net.addresses import join_address
-from mesh.model.formats import knows
 from mesh.state.sealed import NONCE_BYTES, Membership, seal
 from mesh.state.snapshot import capture
 from mesh.state.store import Store
@@ -27,7 +26,7 @@ class SealingBackups:
     def capture(self) -> Callable[[], Iterable[bytes]]:
         """Take a backup, as `mesh.state.snapshot.capture` does. Without a gossip key, nothing can be sealed."""
         store = self._store
-        if not (_keys(self._lan) and store.agent_tls.roots and knows(store.formats, "SealedRows")):
+        if not (_keys(self._lan) and store.agent_tls.roots):
             return capture(store, as_backup=True)
         membership, recovery_key = self._membership(), store.agent_tls.recovery_key
         keys = (membership.lan_keys[0], *([recovery_key.secret.encode()] if recovery_key else []))

@@ -14,7 +14,6 @@ from agent.cluster.gossip.wan import WanPool
 from agent.cluster.state.guard import Guard
 from agent.cluster.state.request_limits import RequestLimits
 from agent.cluster.state.usage_reports import keep_reporting
-from agent.cluster.trust import PROOF_S as PROOF_S
 from agent.cluster.trust import proves_server_role
 from agent.common.config import PORT_OFF, AgentConfig
 from agent.common.config.values import Limits
@@ -72,11 +71,6 @@ from agent.server.ca.agent_authority import AgentAuthority
 from agent.server.ca.join_check import JoinChecker, shared_settings
 from agent.server.ca.leaf_terms import LeafTerms, leaf_terms
 from agent.server.ca.node_names import is_revoked, require_name_holder
-from agent.server.departure import REMOVAL_DEADLINE_S as REMOVAL_DEADLINE_S
-from agent.server.departure import REMOVAL_POLL_S as REMOVAL_POLL_S
-from agent.server.departure import RPC_DRAIN_S as RPC_DRAIN_S
-from agent.server.departure import TRANSFER_DEADLINE_S as TRANSFER_DEADLINE_S
-from agent.server.departure import WRITES_DRAIN_S as WRITES_DRAIN_S
 from agent.server.diagnostics import Diagnostics, own_report
 from agent.server.federation.admission import DatacenterAdmission
 from agent.server.federation.demand import ImportDemand
@@ -112,7 +106,6 @@ from agent.server.raft.driver import RaftDriver
 from agent.server.raft.leadership import Leadership
 from agent.server.raft.store import RaftStore
 from agent.server.raft.transport import RaftTransport
-from agent.server.raft_inbox import RaftInbox
 from agent.server.sealing import SealingBackups
 from agent.server.state.backend import ServerBackend
 from agent.server.state.formats import ClusterFormats
@@ -133,14 +126,13 @@ from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
 from mesh.acl.owners import may_accept_users, owner_row
 from mesh.ca.authority import requested_identity
-from mesh.errors import Refused
+from mesh.errors import ProtocolError, Refused
 from mesh.gateways.consul.leaf_names import leaf_dns_names
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.events import GossipEvent
 from mesh.gossip.members import Member
 from mesh.model.ca import IssuedLeaf
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.formats import knows
 from mesh.model.mesh_gateways import runs_mesh_gateway
 from mesh.model.query import ReadOptions
 from mesh.model.session import Session
@@ -149,11 +141,10 @@ from mesh.proxy.sync_status import NodeProxies
 from mesh.raft.config import RaftConfig
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
-from mesh.state.watch import ACL_PERMISSIONS, FORMATS, WatchKey, WatchRegistry
+from mesh.state.watch import ACL_PERMISSIONS, WatchKey, WatchRegistry
 
 _LOG = logging.getLogger("mesh.agent")
 
-LOOK_S = 0.5  # polling interval for conditions that have no event
 _COPIES = "consul.leader.replication.acl-tokens"  # prefix of the leader's ACL replication metrics
 
 # The assembly of a server's parts for the replication of config entries.
@@ -386,7 +377,7 @@ class ServerCluster(Cluster):
         limits = self._config.limits
         return RpcServer(
             self._handle_call,
-            receive_raft=RaftInbox(self.raft, self.servers, is_replica=self.is_replica).receive,
+            receive_raft=self._receive_raft,
             connections_per_ip_max=limits.rpc_max_conns_per_client,
             handshake_s=limits.rpc_handshake_timeout_s,
             unix_time_s=self._clocks.reported_time_s,
@@ -400,6 +391,15 @@ class ServerCluster(Cluster):
             patient=PatientQueue(lambda: self.raft.is_caught_up, self.subscriptions.is_busy),
         )
 
+    def _receive_raft(self, sender_id: str, data: bytes) -> None:
+        """Pass a message to Raft. Raises ProtocolError if it is invalid or not from a server of this cluster."""
+        # A server that joined while this one was down may be the leader. Gossip will know it by a later retry.
+        if self.servers.get(sender_id) is None and not self.raft.may_know(sender_id):
+            raise ProtocolError(
+                f"rejected Raft messages from {sender_id[:64]!r}, which is not a server of this cluster"
+            )
+        self.raft.receive_message(sender_id, data)
+
     async def _handle_call(self, body: bytes, caller: Caller) -> bytes:
         require_name_holder(self.store, caller)
         return await self.backend.handle(body, caller)
@@ -408,7 +408,7 @@ class ServerCluster(Cluster):
         self.watches.tell((ACL_PERMISSIONS,), self.host_token.check_soon)
         self.backend.is_closed = lambda: self.port.is_closed
         self._remote.trusts = self._trusts_datacenter
-        self.port.speaks_plain = lambda: not knows(self.store.formats, "AgentTlsSet")
+        self.port.speaks_plain = lambda: False
         self._trust = LocalTrust(
             self.servers,
             self._pool,
@@ -667,12 +667,7 @@ class ServerCluster(Cluster):
         )
 
     async def _begin_agent_tls(self) -> None:
-        """Create the agent CA and start exchanging CA roots with other datacenters.
-
-        The CA's key is replicated through the log, so this first waits until all Raft connections are encrypted.
-        """
-        while not (knows(self.store.formats, "AgentTlsRows") and self._transport.is_encrypted()):
-            await self.watches.wait((FORMATS,), until=trio.current_time() + LOOK_S)
+        """Create the agent CA and start exchanging CA roots with other datacenters."""
         if self._config.bootstrap_secure and (keys := self.gossip_keys()):
             self._keys.save(keys)  # every other member gets this file when it joins
         await self.agent_authority.ensure(is_secure=self._config.bootstrap_secure)

@@ -8,7 +8,6 @@ from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
 from mesh.model.catalog import MESH_GATEWAY_KIND
 from mesh.model.command import Command, CommandResult, ConfigEntryDelete, ConfigEntrySet, Register, Transaction
-from mesh.model.formats import knows
 from mesh.model.mesh_gateways import with_authorization
 from mesh.model.transaction import Operation, ServiceOperation
 from mesh.state.screening import result_without_log
@@ -25,7 +24,7 @@ def command_to_append(store: Store, rights: AclAuthorizer, command: Command) -> 
     if isinstance(command, Transaction) and rights is not ALLOW_ALL:
         operations = with_hidden_keys_optional(rights, command.operations)
         command = command if operations is command.operations else Transaction(operations)
-    command = _with_gateways_authorized(store, rights, command)
+    command = _with_gateways_authorized(rights, command)
     result = result_without_log(store, command)
     if result is not None:
         return result
@@ -36,23 +35,19 @@ def command_to_append(store: Store, rights: AclAuthorizer, command: Command) -> 
     )
 
 
-def _with_gateways_authorized(store: Store, authorizer: AclAuthorizer, command: Command) -> Command:
+def _with_gateways_authorized(authorizer: AclAuthorizer, command: Command) -> Command:
     """Mark the mesh gateways that a caller with mesh:write registers in the catalog.
 
     Agents, which always skip the node update, set the mark themselves: their own token did not register the gateway.
     """
     if isinstance(command, Register) and not command.skip_node_update:
         service = command.service
-        if service is not None and service.kind == MESH_GATEWAY_KIND and _may_authorize(store, authorizer):
+        if service is not None and service.kind == MESH_GATEWAY_KIND and authorizer.allows("mesh", "write"):
             return replace(command, service=with_authorization(service))
     operations = command.operations if isinstance(command, Transaction) else ()
-    if any(map(_has_gateway, operations)) and _may_authorize(store, authorizer):
+    if any(map(_has_gateway, operations)) and authorizer.allows("mesh", "write"):
         return Transaction(tuple(map(_authorized_operation, operations)))
     return command
-
-
-def _may_authorize(store: Store, authorizer: AclAuthorizer) -> bool:
-    return knows(store.formats, "Proxy.authorized") and authorizer.allows("mesh", "write")
 
 
 def _has_gateway(operation: Operation) -> bool:

@@ -5,7 +5,7 @@ so a host could otherwise take the calls for another host, or for an address out
 
 With an operator's `DialedDirectly`, the address of a host's node is a claim too. Only the leader then sets it, from
 gossip. A host can still advertise an address outside the catalog, but its callers dial that same address.
-The same holds for a node with discovered addresses (`mesh.model.discovered`), and for a move to its address.
+The same holds for a node with discovered addresses (`mesh.model.discovered`), and for a move to any node's address.
 """
 
 from collections.abc import Iterable
@@ -25,9 +25,7 @@ from mesh.model.networks import canonical_address
 from mesh.model.node_ports import NODE_PORT_KEY
 from mesh.model.workload_ports import workload_ports
 from mesh.names import fold
-from mesh.proxy_settings import ProxySettings
 from mesh.state.store import Store
-from mesh.traffic.effective import general_settings
 from mesh.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 
 
@@ -58,7 +56,7 @@ def _moves_dialed_host(store: Store, node: Node) -> bool:
     old = store.catalog.nodes.get(fold(node.node))
     if not store.agent_tls.host_tokens or is_pod(node.node) or (old is not None and old.address == node.address):
         return False
-    if has_discovered_port(store, node.node) or _takes_discovered_address(store, node):
+    if has_discovered_port(store, node.node) or _takes_node_address(store, node):
         return True
     return _is_direct_by_default(store, owned(owner_row(store.acl, node.node))) or _has_dialed_sidecar(store, node.node)
 
@@ -68,12 +66,10 @@ def has_discovered_port(store: Store, node: str) -> bool:
     return any(DISCOVERED_KEY in store.catalog.services[fold(node), key].meta for key in keys)
 
 
-def _takes_discovered_address(store: Store, node: Node) -> bool:
-    """Return whether another node has the address. A claim could follow the move, so new clusters protect them all."""
-    general = {key: setting.value for key, setting in general_settings(store.config.rows).items()}
-    address, protects_all = canonical_address(node.address), ProxySettings(general).capture_open_ports
-    holders = (other.node for other in store.catalog.nodes.values() if other.address == address)
-    return any(protects_all or has_discovered_port(store, holder) for holder in holders)
+def _takes_node_address(store: Store, node: Node) -> bool:
+    """Return whether another node has the address. That node can claim a discovered port at any time."""
+    address = canonical_address(node.address)
+    return any(other.address == address for other in store.catalog.nodes.values())
 
 
 def _has_dialed_sidecar(store: Store, node: str) -> bool:

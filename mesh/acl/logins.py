@@ -58,11 +58,7 @@ class Identity(msgspec.Struct, frozen=True):
         return made
 
 
-class _JwtOptions(msgspec.Struct, frozen=True, kw_only=True):
-    trusts_email: bool = False  # even if the provider has not verified the address
-
-
-class JwtMethod(_JwtOptions, frozen=True):
+class JwtMethod(msgspec.Struct, frozen=True):
     """Configuration of an auth method of type `jwt`."""
 
     rule: TokenRule
@@ -75,6 +71,7 @@ class JwtMethod(_JwtOptions, frozen=True):
     lists: dict[str, str]
     expiration_leeway_s: float
     not_before_leeway_s: float
+    trusts_email: bool  # even if the provider has not verified the address
 
     @property
     def mapped(self) -> list[str]:

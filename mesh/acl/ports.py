@@ -156,7 +156,7 @@ def _forwards(proxy: Proxy, application: Service | None, is_local: IsLocal) -> I
     for port, field in targets:
         use = port_use("forward", proxy.local_service_address, port, is_local, field)
         yield use._replace(is_declared=port in declared)
-    # An upgrade adds these to stored registrations, which were free to list any port in `Ports`. So they never count as
+    # A stored registration may list any port in `Ports`, without having been authorized for it. So these never count as
     # declared, and yield to every other service that has registered the same port.
     for named in served_ports(proxy)[1:]:
         yield port_use("forward", proxy.local_service_address, named.port, is_local, f"named {named.name}")

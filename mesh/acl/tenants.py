@@ -2,7 +2,7 @@
 
 A registration is authorized once, against the existing registrations (`Tenants.authorize`). The permissions of its ACL
 token are then stored with it as a `Grant`. Some port conflicts appear only later, because of a newer registration, a
-config entry, a redirect, or a registration made by an earlier release. `Tenants.objection` uses the stored permissions
+config entry, a redirect, or a stored registration without a `Grant`. `Tenants.objection` uses the stored permissions
 to resolve such conflicts when a sidecar is configured. `check_objection` does so when a check runs, and
 `dial_objections` for every other address to which a proxy connects without mTLS.
 """
@@ -648,7 +648,7 @@ def _must_yield_port(mine: PortUse, theirs: PortUse, *, is_overruled: bool) -> b
 
     `mine` is the sidecar's use of the port, and `theirs` is the other service's. This function is called only if the
     sidecar's ACL token lacks write permission on the other service. `is_overruled` is true if the other service's token
-    has write permission on the sidecar's service. If it is false, both registrations come from an earlier release, and
+    has write permission on the sidecar's service. If it is false, both registrations were stored without a `Grant`, and
     the sidecar keeps forwarding to a port that its own service registered.
     """
     if mine.use == "listen":

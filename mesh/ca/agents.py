@@ -41,7 +41,7 @@ class AgentIdentity(NamedTuple):
 
     `node` is empty if an operator created the certificate to be shared by all servers. A server renews its own
     certificate, and copies `admitted_at_s`: the time at which another server last certified it, or 0 if none has.
-    Certificates of clients, of operators and of releases before 0.6.0 have None.
+    It is None if the certificate does not record that time, as those of clients and operators never do.
     """
 
     role: AgentRole

@@ -4,8 +4,6 @@ The CA stores no serial numbers. Instead, a certificate has marks for its servic
 A mark is the DNS name `EPOCH.HOLDER.holder.invalid`, which Envoy can match too. `HOLDER` has hashes of the cluster, the
 node and the name. `EPOCH` is that of the holder's latest revocation, or 0. A revocation rejects all earlier epochs, so
 a host that is granted the name again gets valid certificates.
-
-Proxies only compare holders, so those of 0.6.0 also enforce the revocations of hosts and of peers.
 """
 
 import hashlib
@@ -54,7 +52,7 @@ class Holders(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def holder_of(datacenter: str, node: str, name: str) -> str:
-    """Return a holder's legacy ID, for the certificates that 0.6.0 signed and for those without marks."""
+    """Return a holder's legacy ID, which lacks the trust domain. It revokes leaves with legacy marks or with none."""
     return _digest(datacenter, 8) + _digest(f"{node} {name}", 24)
 
 

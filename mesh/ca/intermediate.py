@@ -2,7 +2,7 @@
 
 Proxies never trust the external CA, which could sign for any service and could not be rotated out. They trust a
 self-signed root with the intermediate's subject and key, and present the external chain after each leaf. A leaf
-therefore verifies against either, and proxies of earlier releases, Envoy and remote clusters need nothing new.
+therefore verifies against either, and proxies, Envoy and remote clusters need only the self-signed root.
 
 Such a root cannot be cross-signed: OpenSSL tries only one of two certificates with the same subject, so either outside
 clients or proxies without the new root would fail. The root is pending instead, which means trusted but not signing,

@@ -217,11 +217,11 @@ class AclMode(msgspec.Struct, frozen=True, tag=True):
 class AclSource(msgspec.Struct, frozen=True, omit_defaults=True):
     """A position in ACL replication: the ID of the source cluster and a Raft index in that cluster.
 
-    `restore_id` identifies the source's last restore. Earlier releases store neither it nor the source's name. `index`
+    `restore_id` identifies the source's last restore. A stored position may lack it and the source's name. `index`
     is 0 in a datacenter that does not replicate.
     """
 
-    # Fields with a factory are never omitted, so a position without the newer fields is encoded as in those releases.
+    # Fields with a factory are never omitted, so a stored position keeps its encoding.
     cluster_id: str = msgspec.field(default_factory=str)
     index: int = msgspec.field(default_factory=int)
     datacenter: str = ""

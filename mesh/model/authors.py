@@ -11,7 +11,7 @@ of an application's registration, and each value acts only with the permissions 
 | Labels that would name it in metrics | `mesh.proxy.istio_metrics.edges`: only the operator's count |
 
 The `Author` stays on the host. The catalog has only `OPERATOR_LABELS_KEY`, which an application cannot set, because
-every release rejects registrations with the prefix `consul-` in a key.
+agents reject registrations with the prefix `consul-` in a key.
 """
 
 from collections.abc import Iterable, Mapping
@@ -26,7 +26,7 @@ from mesh.names import fold
 OPERATOR_LABELS_KEY: Final = "consul-operator-labels"  # of an added sidecar: the operator's keys, separated by commas
 
 
-class Grant(msgspec.Struct, frozen=True, omit_defaults=True):  # positional: as released
+class Grant(msgspec.Struct, frozen=True, omit_defaults=True):
     """A stored summary of the permissions of the ACL token that registered a service or check.
 
     `writes_all` is true if the token may write all services. `owners` is the set of other services (case-folded names)

@@ -46,11 +46,11 @@ class CaRoot(msgspec.Struct, frozen=True):
     issuer_chain_pem: tuple[str, ...] = ()  # an external CA's certificate for this key, and its issuers but the root
     is_pending: bool = False  # trusted, but not signing yet; see `mesh.ca.intermediate`
     revoked: tuple[Revocation, ...] = ()  # those that were made while this root was active
-    unmarked_until_s: float | None = None  # when its leaves from releases before 0.6.0 expire; None if not known yet
+    unmarked_until_s: float | None = None  # when its leaves without marks expire; None if not known yet
     overflow_until_s: float = 0.0  # when the leaves expire whose revocations exceeded the limit
     outage_s: float = 0.0  # the OutageTolerance with which it signs; see `mesh.ca.lifetimes`
     longer_until_s: float = 0.0  # when the leaves expire that it signed before their lifetime was reduced
-    legacy_until_s: float | None = None  # like `unmarked_until_s`, for its leaves from releases before 0.7.0
+    legacy_until_s: float | None = None  # like `unmarked_until_s`, for its leaves with legacy marks (`holder_of`)
 
     def __repr__(self) -> str:
         """Return a representation without the private key, which must not appear in logs or assertion messages."""

@@ -100,8 +100,7 @@ PEER_PREFIX: Final = "peer="
 class Upstream(msgspec.Struct, frozen=True, gc=False):
     """An explicit upstream: the sidecar listens on `local_bind_*` and forwards connections to the destination.
 
-    A peer is stored in `datacenter`, after PEER_PREFIX. An agent of an earlier release would drop a new field and call
-    the local service of that name, whereas it opens no listener for another datacenter.
+    A peer is stored in `datacenter`, after PEER_PREFIX.
     """
 
     destination_name: str

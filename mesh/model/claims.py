@@ -1,7 +1,7 @@
 """JWT claims as request attributes, which authorization rules can match in the same way as headers.
 
 A condition on a claim is stored as a condition on a header whose name starts with `:claim `. No real header can have
-such a name. An older version without JWT support therefore finds no such header and fails closed.
+such a name.
 """
 
 import json

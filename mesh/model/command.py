@@ -21,7 +21,7 @@ from mesh.model.prepared_query import PreparedQuery
 from mesh.model.remotes import ImportChange, Origin, RemoteCluster
 from mesh.model.replication import Primary, ReplicationMode
 from mesh.model.session import Session
-from mesh.model.transaction import CodedResult, Operation, TransactionAnswer
+from mesh.model.transaction import Operation, TransactionAnswer
 from mesh.wire import Codec
 
 
@@ -296,7 +296,7 @@ class AclSet(msgspec.Struct, frozen=True, tag=True):
     """
 
     row: AclRow
-    life_s: float = 0.0  # never written to the log; older leaders ignore it and use the row's timestamps
+    life_s: float = 0.0  # never written to the log
 
 
 class AclDelete(msgspec.Struct, frozen=True, tag=True):
@@ -364,11 +364,7 @@ class RestoreChunk(msgspec.Struct, frozen=True, tag=True):
     data: bytes
 
 
-class _RestoreOptions(msgspec.Struct, frozen=True, kw_only=True):
-    with_report: bool = False
-
-
-class RestoreEnd(_RestoreOptions, frozen=True, tag=True):
+class RestoreEnd(msgspec.Struct, frozen=True, tag=True):
     """A command to finish a snapshot restore after all chunks, `size` bytes in total, are in the Raft log.
 
     The snapshot replaces the state. The restored objects get this command's Raft index as their modify index.
@@ -376,6 +372,7 @@ class RestoreEnd(_RestoreOptions, frozen=True, tag=True):
 
     restore_id: str
     size: int
+    with_report: bool = False
 
 
 class AuditReport(msgspec.Struct, frozen=True, tag=True):
@@ -514,21 +511,12 @@ class Applied(msgspec.Struct, frozen=True, tag=True):
     restore: RestoreReport | msgspec.UnsetType = msgspec.UNSET  # set for a RestoreEnd `with_report`
 
 
-class Rejected(CodedResult, frozen=True, tag=True):
+class Rejected(msgspec.Struct, frozen=True, tag=True):
     """The result of a command that every server rejected as invalid. `reason` is the error message for the caller."""
 
     index: int
     reason: str
-
-    def __eq__(self, other: object) -> bool:
-        """Compare without the code, so that the results of all releases are equal."""
-        return isinstance(other, Rejected) and (self.index, self.reason) == (other.index, other.reason)
-
-    def __ne__(self, other: object) -> bool:
-        return not self == other
-
-    def __hash__(self) -> int:
-        return hash((self.index, self.reason))
+    code: str = ""  # a `mesh.errors.Code`
 
 
 CommandResult = Applied | Rejected

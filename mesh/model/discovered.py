@@ -1,8 +1,8 @@
 """Discovered addresses: a node's address and an application's port, as the catalog and DNS return them.
 
 Transparent callers send their connections to such an address through the mesh. An agent claims the port in the
-sidecar's metadata while the kernel shows the instance listening there. An application cannot make that claim: every
-release rejects registrations with the prefix `consul-` in a key. `mesh.acl.host_addresses` protects the address.
+sidecar's metadata while the kernel shows the instance listening there. An application cannot make that claim: agents
+reject registrations with the prefix `consul-` in a key. `mesh.acl.host_addresses` protects the address.
 
 A host can advertise an address outside the catalog. That is harmless while callers dial the same address, but a route
 would divert them. Routes therefore apply only once the leader has reached the host there, which it notes in serfHealth.

@@ -21,7 +21,7 @@ _DURATION_TEXT_MAX = 64
 def without_days(text: str) -> str:
     """Convert the days of a duration to hours, such as "90d" to "2160h". Return any other text unchanged.
 
-    Input passes through this before it is stored, because earlier releases and Consul's clients cannot parse days.
+    Input passes through this before it is stored, because Consul's clients cannot parse days.
     """
     days = _DAYS.match(text)
     if days is None or len(text) > _DURATION_TEXT_MAX:

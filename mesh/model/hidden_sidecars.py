@@ -1,6 +1,6 @@
 """The sidecars that Mesh adds by itself, which other readers of the catalog must not select.
 
-A sidecar has its application's tags and metadata, because callers of every release apply subsets to it. Traefik, Fabio
+A sidecar has its application's tags and metadata, because callers apply subsets to it. Traefik, Fabio
 and Prometheus select by the same labels, or take every service, and would then send plaintext to its mTLS port.
 
 The stored row therefore keeps its labels, and so do the results of Connect queries and of queries about a node. Only

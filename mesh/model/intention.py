@@ -34,7 +34,7 @@ def is_audit(meta: Mapping[str, str], source: str = "") -> bool:
 
 
 def peer_source(peer: str, service: str) -> str:
-    """Return the name by which intentions know a peer's service. No certificate, of any release, has such a name."""
+    """Return the name by which intentions know a peer's service. No certificate has such a name."""
     return f"{_PEER_PREFIX}{peer}/{service}"
 
 

@@ -14,7 +14,7 @@ from mesh.model.intention import Intention
 from mesh.model.users import ADDED_MARK
 from mesh.names import fold
 
-LABEL_DESCRIPTION: Final = "Created by the label mesh.allow"  # hosts of 0.6.0 recognize their intentions by it
+LABEL_DESCRIPTION: Final = "Created by the label mesh.allow"  # stored: it identifies the intentions of labels
 CALL_DESCRIPTION: Final = "Created by mesh service add or mesh expose"
 CALLER_DESCRIPTION: Final = "Created by mesh service add -callers"
 AUTOMATIC_DESCRIPTIONS: Final = (LABEL_DESCRIPTION, CALL_DESCRIPTION, CALLER_DESCRIPTION)

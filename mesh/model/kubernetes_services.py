@@ -10,7 +10,7 @@ from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
 from mesh.names import fold, split_qualified_name
 
 DECLARING_KIND: Final = "service-traffic"
-# The output of the critical readiness check of a pod that can be a last resort. Older callers just avoid the pod.
+# The output of the critical readiness check of a pod that can be a last resort.
 STILL_SERVING: Final = "The pod is terminating, and gets calls only while no other instance is healthy"
 NOT_READY: Final = "The pod is not ready, or is terminating"  # the same for any other pod
 # Keys of an instance's metadata: `cluster/node`, the node's `region/zone`, and a comma-separated list of the settings.

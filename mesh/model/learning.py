@@ -1,6 +1,6 @@
 """Learning: a period in which the default deny does not apply to calls to some services.
 
-Each period is a key in the metadata of cluster-defaults, which every sidecar follows and earlier releases ignore. The
+Each period is a key in the metadata of cluster-defaults, which every sidecar follows. The
 key has the scope, and the value is the end in Unix seconds. Workers enforce that end, and the leader removes the key.
 """
 

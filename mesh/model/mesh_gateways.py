@@ -21,7 +21,7 @@ def is_authorized(service: Service) -> bool:
 def with_authorization(service: Service, *, authorized: bool = True) -> Service:
     """Return a mesh gateway with the mark set or cleared, and any other service as it is.
 
-    A gateway that is only for users gets no mark, so that callers of all releases ignore it.
+    A gateway that is only for users gets no mark, so that callers ignore it.
     """
     if service.kind != MESH_GATEWAY_KIND or (authorized and service.proxy_settings.users_only):
         return service

@@ -1,7 +1,7 @@
 """The owner of a proxy: the agent's workers, or an external process such as Envoy.
 
-The owner is a key of the opaque configuration, so that the catalog and stored registrations need no new format.
-Earlier releases accepted any value for that key, so an unrelated one, such as a team's name, is still only a label.
+The owner is a key of the opaque configuration. Stored registrations may have any value for that key, so an unrelated
+one, such as a team's name, is only a label.
 """
 
 from difflib import get_close_matches

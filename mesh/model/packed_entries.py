@@ -8,7 +8,7 @@ from mesh.model.command import EntriesApply
 from mesh.model.config_entry import ConfigEntry
 from mesh.wire import Codec, decompress_limited
 
-PACKED_ABOVE_BYTES = 256 * 1024  # smaller commands stay uncompressed, which older servers can also read
+PACKED_ABOVE_BYTES = 256 * 1024  # smaller commands stay uncompressed
 _ENTRIES: Codec[tuple[ConfigEntry, ...]] = Codec(tuple[ConfigEntry, ...])
 
 

@@ -2,7 +2,7 @@
 
 RE2 matches in linear time, but a short pattern can be slow to compile: `\\pL{50}` has 60,000 instructions. So the cost
 is estimated from the text and checked before RE2 compiles it. The limit applies only to new input. Stored patterns are
-exempt, so that everything an earlier release accepted keeps working.
+exempt, so that a pattern that was once accepted keeps working.
 """
 
 import re

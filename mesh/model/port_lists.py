@@ -1,4 +1,4 @@
-"""The lists of ports in an instance's metadata. Their forms are stored, and agents of all releases read them.
+"""The lists of ports in an instance's metadata. Their forms are stored, and other agents and peers read them.
 
 Another host has written each value, so a parser skips the items that it does not understand.
 """

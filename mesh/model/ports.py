@@ -34,7 +34,7 @@ def port_protocol(port: ServicePort, *, declared: str, implied: str) -> str:
     """Return the protocol of a named port, or "" if nothing sets it.
 
     `declared` is the protocol that the operator set for the whole service, and `implied` is the one that its resources
-    imply. The default port prefers `declared` to its name, because callers of older releases know no port names.
+    imply. The default port prefers `declared` to its name, because `declared` describes that port above all.
     `implied` is for the default port only, so that an HTTP route cannot break a database port. `auto` is only for a
     port whose name implies nothing.
     """

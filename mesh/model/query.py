@@ -94,7 +94,7 @@ class ListServiceHealth(ReadQuery[tuple[ServiceHealth, ...]], frozen=True, tag=T
     """A query for a service's instances with their checks, sorted by node and service ID.
 
     If `passing_only` is true, it returns only the instances whose checks are all passing. With `or_unmeshed`, a Connect
-    query that finds no instance at all returns the Kubernetes endpoints without a proxy. Older servers ignore that.
+    query that finds no instance at all returns the Kubernetes endpoints without a proxy.
     """
 
     service: str
@@ -224,7 +224,7 @@ class ListScopedEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=Tru
 
 
 class ListOverriddenEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=True):
-    """A query for the primary's entries that local ones override, without intentions. Older servers reject it."""
+    """A query for the primary's entries that local ones override, without intentions."""
 
 
 class GetCaRoots(ReadQuery[CaRoots], frozen=True, tag=True):
@@ -239,7 +239,7 @@ class ListVirtualIps(ReadQuery[tuple[VirtualIp, ...]], frozen=True, tag=True):
     """A query for the virtual IPs of all mesh services, sorted by service name.
 
     With `with_addresses`, the rows are of type `AddressedService`. Otherwise `with_departed` adds the services that
-    have left the mesh. Older servers ignore the fields.
+    have left the mesh.
     """
 
     with_addresses: bool = False
@@ -306,7 +306,7 @@ class FindAclToken(ReadQuery[AclToken | None], frozen=True, tag=True):
 
 
 class ListUserLogins(ReadQuery[tuple[UserLogin, ...]], frozen=True, tag=True):
-    """A query for the ACL tokens of users, sorted by accessor ID. Older servers reject it."""
+    """A query for the ACL tokens of users, sorted by accessor ID."""
 
 
 class GetAclMode(ReadQuery[AclMode], frozen=True, tag=True):
@@ -321,11 +321,11 @@ class GetIntentionDefault(ReadQuery[IntentionAction | None], frozen=True, tag=Tr
 
 
 class ListMeshGateways(ReadQuery[tuple[ServiceHealth, ...]], frozen=True, tag=True):
-    """A query for this datacenter's mesh gateways, sorted by node and service ID. Older servers reject it."""
+    """A query for this datacenter's mesh gateways, sorted by node and service ID."""
 
 
 class ListRemoteClusters(ReadQuery[tuple[RemoteCluster, ...]], frozen=True, tag=True):
-    """A query for the other datacenters and the peers, sorted by origin. Older servers reject it."""
+    """A query for the other datacenters and the peers, sorted by origin."""
 
 
 class ListImportedServices(ReadQuery[tuple[ImportedService, ...]], frozen=True, tag=True):
@@ -347,7 +347,7 @@ class ListImportedHealth(ReadQuery[tuple[ServiceHealth, ...]], frozen=True, tag=
 
 
 class ListPeerings(ReadQuery[tuple[PeeringReport, ...]], frozen=True, tag=True):
-    """A query for the cluster peerings, sorted by name. Older servers reject it."""
+    """A query for the cluster peerings, sorted by name."""
 
     name: str = ""  # empty: all
 
@@ -366,10 +366,7 @@ CatalogQuery = (
 
 
 class ReadPeer(ReadQuery[object], frozen=True, tag=True):
-    """A catalog query about the services that a peer exports to this cluster. An unknown peer has none.
-
-    The peer is not a field of the catalog queries, because older servers would ignore it and return local rows.
-    """
+    """A catalog query about the services that a peer exports to this cluster. An unknown peer has none."""
 
     peer: str
     query: CatalogQuery
@@ -511,7 +508,7 @@ class ReadMeta(msgspec.Struct, frozen=True):
 
     `last_contact_s` is the time since the server's last contact with the leader, and is 0 on the leader. `is_less` is
     true if ACLs removed something from the result. `applied_index` is the last log entry that a follower had applied,
-    and 0 from a leader or an older release.
+    and 0 from a leader.
     """
 
     index: int

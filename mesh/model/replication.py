@@ -65,7 +65,7 @@ def unpacked_replicas(data: bytes) -> tuple[Replica, ...]:
 class Primary(msgspec.Struct, frozen=True, omit_defaults=True):
     """The identity of a primary datacenter, and of its last restore from a backup."""
 
-    # Fields with a factory are never omitted, so a primary without `restore_id` is encoded as in earlier releases.
+    # Fields with a factory are never omitted, so a stored primary keeps its encoding.
     datacenter: str = msgspec.field(default_factory=str)
     cluster_id: str = msgspec.field(default_factory=str)
     restore_id: str = ""

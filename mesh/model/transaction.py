@@ -69,17 +69,12 @@ class SessionOperation(msgspec.Struct, frozen=True, tag="session"):
 Operation = KvOperation | NodeOperation | ServiceOperation | CheckOperation | SessionOperation
 
 
-class CodedResult(msgspec.Struct, frozen=True, kw_only=True):
-    """A failure with its `mesh.errors.Code`. Servers before 0.7.0 send none."""
-
-    code: str = ""
-
-
-class OperationError(CodedResult, frozen=True):
+class OperationError(msgspec.Struct, frozen=True):
     """The reason why the operation at `position` (counted from 0) failed."""
 
     position: int
     reason: str
+    code: str = ""  # a `mesh.errors.Code`
 
 
 class ResultRow(msgspec.Struct, frozen=True):
@@ -113,7 +108,7 @@ def require_bounded_reads(operations: Sequence[Operation]) -> None:
     """Raise Refused if a transaction reads the same data so often that its response could become huge.
 
     The check does not look at stored data, so it leaks nothing and a concurrent write cannot invalidate it. It runs
-    before the transaction enters the Raft log, so log entries from earlier releases still apply as before.
+    before the transaction enters the Raft log, so it does not affect the replay of stored log entries.
     """
     trees = [one.key for one in operations if isinstance(one, KvOperation) and one.verb == "get-tree" and one.key]
     for prefix in trees:

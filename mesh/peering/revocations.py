@@ -1,7 +1,6 @@
 """Revocations between peers. A peer receives only hashes, and can revoke only the certificates of its own hosts."""
 
 from collections.abc import Mapping
-from typing import Final
 
 from msgspec.structs import replace
 
@@ -9,22 +8,19 @@ from mesh.ca.authority import trust_domain
 from mesh.ca.holders import REVOCATIONS_MAX, Holders, epochs_of, is_well_formed, revocations_of
 from mesh.errors import ProtocolError
 from mesh.model.ca import Revocation
-from mesh.model.formats import knows
 from mesh.model.intention import WILDCARD, peer_source
 from mesh.model.remotes import RemoteCluster
 from mesh.state.store import Store
 
-_FORMAT: Final = "RemoteCluster.checks_revocations"
 
-
-def exported_revocations(store: Store) -> dict[str, int] | None:
+def exported_revocations(store: Store) -> dict[str, int]:
     """Return the value of `ClusterUpdate.revoked`."""
-    return epochs_of(revocations_of(store.roots.rows)) if knows(store.formats, _FORMAT) else None
+    return epochs_of(revocations_of(store.roots.rows))
 
 
 def with_revocations(store: Store, peer: RemoteCluster, epochs: Mapping[str, int] | None) -> RemoteCluster:
     """Return a peer with the revocations that it has sent. Raise ProtocolError if they are invalid."""
-    if epochs is None or not knows(store.formats, "RemoteCluster.revoked"):
+    if epochs is None:  # the peer's release has no revocations
         return replace(peer, revoked=(), checks_revocations=False)
     name = peer_source(peer.origin.peer, WILDCARD)
     # The peer withdraws each entry when it expires.
@@ -36,4 +32,4 @@ def with_revocations(store: Store, peer: RemoteCluster, epochs: Mapping[str, int
     if any(replace(holders, trust_domain=domain).prefix == holders.prefix for domain in domains - {peer.trust_domain}):
         raise ProtocolError("the peer's trust domain has the same hash as that of another cluster")
     revoked = tuple(entry for entry in sent if entry.holder.startswith(holders.prefix))
-    return replace(peer, revoked=revoked, checks_revocations=knows(store.formats, _FORMAT))
+    return replace(peer, revoked=revoked, checks_revocations=True)

@@ -87,7 +87,7 @@ def next_updates(
     previous page.
     """
     # A cluster that was rebuilt from a backup has the same ID, and counts its indexes from 1 again.
-    is_same = known.cluster_id == now.cluster_id and (not known.datacenter or known.restore_id == now.restore_id)
+    is_same = (known.cluster_id, known.restore_id) == (now.cluster_id, now.restore_id)
     if after is None and is_same and recent.since <= known.index <= now.index:
         return _changes(rows, recent, known)
     keys = recent.keys(rows)

@@ -17,7 +17,7 @@ class Diverged(Refused):
 def require_not_replaced(known: Primary, offered: Primary) -> None:
     """Raise Diverged if another cluster has taken the name of `known`, the source of the replicated data.
 
-    A primary with another name was chosen by the operator. An earlier release stored no name with replicated ACLs.
+    A primary with another name was chosen by the operator. Stored ACL positions may lack the name.
     """
     if known.cluster_id not in ("", offered.cluster_id) and known.datacenter in ("", offered.datacenter):
         raise Diverged(

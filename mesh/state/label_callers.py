@@ -5,7 +5,8 @@ last one stops listing it. A listed caller without an intention was therefore de
 Likewise, a site of `mesh.expose` is listed once it is published, and is withdrawn if it is listed but not published.
 A host that leaves passes its withdrawals to the list of `_FORMER_HOSTS`, from which the next host takes them.
 
-A label's intention without a host is from 0.6.0, or from a host that has left. Only the service's sole host deletes it.
+A label's intention has no host if it is older than the lists, or if its host has left. Only the service's sole host
+deletes such an intention.
 """
 
 from typing import Final
@@ -43,7 +44,7 @@ def listed_callers(command: LabelCallersSet) -> tuple[str, ...]:
     return tuple(sorted(set(map(fold, command.callers))))
 
 
-def new_intentions(table: IntentionTable, command: LabelCallersSet, formats: int = 0) -> list[Intention]:
+def new_intentions(table: IntentionTable, command: LabelCallersSet, formats: int) -> list[Intention]:
     """Return the intentions to create, including a secondary's own copies of borrowed ones."""
     service, copies = fold(command.service), formats >= Level.AUTOMATIC_INTENTIONS_YIELD
     known = known_names(table, service).union(command.withdrawn)
@@ -70,13 +71,6 @@ def unlisted_callers(table: IntentionTable, catalog: Catalog, command: LabelCall
         if all(host == node for host in rule.label_hosts or running):
             found.append(caller)
     return found
-
-
-def changes_nothing(table: IntentionTable, catalog: Catalog, command: LabelCallersSet) -> bool:
-    """Return whether the command leaves the callers as they are. As in 0.7.0, this ignores sites."""
-    stored = table.label_callers.get(fold(command.service), {}).get(fold(command.node), ())
-    callers = tuple(name for name in stored if not name.startswith(SITE))
-    return callers == listed_callers(command) and not unlisted_callers(table, catalog, command)
 
 
 def new_lists(

@@ -2,8 +2,8 @@
 
 They keep two kinds of writes out of the log:
 
-- Writes that break a rule that older servers do not know. The state machine cannot enforce such a rule, because all
-  servers must apply entries alike.
+- Writes that break a rule that stored log entries may break too. The state machine cannot enforce such a rule, because
+  those entries must replay with their results.
 - Writes that change nothing and name no object to check permissions on. Any caller could use them to fill the log.
 """
 

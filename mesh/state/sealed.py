@@ -52,11 +52,6 @@ def sealed_copies(chunks: Iterable[bytes]) -> tuple[bytes, ...]:
     return next((frame.rows for frame in frames(chunks) if isinstance(frame, SealedRows)), ())
 
 
-def sealed_in(chunks: Iterable[bytes]) -> bytes:
-    """Return a backup's membership under the gossip key, or b"". Raises ProtocolError if the backup is corrupt."""
-    return next(iter(sealed_copies(chunks)), b"")
-
-
 def unseal(sealed: bytes, keys: Iterable[bytes]) -> Membership | None:
     """Decrypt a membership with any of these keys. Return None if none fits."""
     for key in keys:

@@ -49,7 +49,7 @@ class Header(msgspec.Struct, frozen=True, tag=True):
     acl_mode: AclMode = AclMode()
     acl_bootstrap: int = 0
     acl_rights: int = 0
-    acl_told: int = -1  # the last replicable ACL change; -1 in older snapshots
+    acl_told: int = -1  # the last replicable ACL change; -1 if the snapshot does not record it
     acl_source: AclSource = AclSource()
     intention_default: IntentionAction = "allow"
     intention_default_index: int = 0

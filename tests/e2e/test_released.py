@@ -15,11 +15,11 @@ from msgspec.structs import replace
 from agent.server.backups.snapshot_archive import blocks, read_archive
 from mesh.model.command import COMMAND_CODEC, Applied, FormatsBegin, RestoreChunk, RestoreEnd
 from mesh.model.config_entry import CLUSTER_DEFAULTS
-from mesh.model.formats import ADDITIONS, LEVEL, knows
+from mesh.model.formats import LEVEL
 from mesh.model.ownership import INITIAL_KEY
 from mesh.state import snapshot
 from mesh.state.fsm import Fsm
-from mesh.state.sealed import sealed_in, unseal
+from mesh.state.sealed import sealed_copies, unseal
 from mesh.state.store import Store
 from tests.e2e.dated_agent import server_with_data
 from tests.e2e.releases import each_release
@@ -27,10 +27,12 @@ from tests.support.agents.processes import wait_until
 from tests.tools.record_judgements import Judged, replayed
 from tests.tools.record_release import FORMAT_LEVELS, GOSSIP_KEY, RELEASED, RELEASES
 
-# A restore under way is in the logs that were judged, not in the backup of an agent.
+# The sections of the first release. A restore under way is in the logs that were judged, not in the backup of an agent.
+_FIRST_SCHEMA = json.loads((RELEASED / "schema.json").read_text())
 SECTIONS = {
-    kind.__name__.removesuffix("Rows") for kind in snapshot.Frame.__args__ if kind.__name__ not in ADDITIONS
+    kind.__name__.removesuffix("Rows") for kind in snapshot.Frame.__args__ if kind.__name__ in _FIRST_SCHEMA
 } - {"Restoration", "End"}
+SEALED_LEVEL = 95  # backups of this format level and later have a sealed part
 
 
 def raw_frames(state: bytes) -> list[object]:
@@ -104,10 +106,10 @@ def rules_of(store: Store) -> object:
     return entries, {key: replace(row, create_index=0, modify_index=0) for key, row in store.intentions.rows.items()}
 
 
-@pytest.mark.parametrize("release", [one for one in RELEASES if knows(FORMAT_LEVELS[one], "SealedRows")])
+@pytest.mark.parametrize("release", [one for one in RELEASES if FORMAT_LEVELS[one] >= SEALED_LEVEL])
 def test_the_gossip_key_opens_the_agent_ca_in_a_released_backup(release: str):
     key = b64decode(GOSSIP_KEY)
-    membership = unseal(sealed_in([state_in(RELEASED / release / "secured.snap")]), [key])
+    membership = unseal(sealed_copies([state_in(RELEASED / release / "secured.snap")])[0], [key])
     assert (membership.lan_keys, list(membership.servers)) == ((key,), ["s1"])
     assert membership.agent_tls.required
     assert membership.agent_tls.roots
@@ -115,7 +117,7 @@ def test_the_gossip_key_opens_the_agent_ca_in_a_released_backup(release: str):
 
 @pytest.mark.parametrize("release", RELEASES)
 def test_log_entries_give_the_same_results_as_in_the_released_version(release: str):
-    """Else servers of two versions differ, and the one that is outvoted stops. A changed rule needs a line in
+    """Else servers of two versions differ, and the one that is outvoted stops. A changed rule needs a `Level` in
     mesh/model/formats.py.
     """
     logs = msgspec.msgpack.decode(

@@ -7,7 +7,6 @@ import pytest
 from mesh.errors import ProtocolError
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.formats import knows, level_of
 from mesh.model.packed_entries import pack_entries, written_by
 from mesh.state.store import Store
 from mesh.wire import WIRE_BYTES_MAX
@@ -15,14 +14,12 @@ from mesh.wire import WIRE_BYTES_MAX
 MANY = tuple(ConfigEntry("service-defaults", f"web-{number}", {"Protocol": "http"}) for number in range(10_000))
 
 
-def test_many_entries_are_compressed_and_few_keep_the_older_format():
+def test_many_entries_are_compressed_and_few_are_not():
     few, many = EntriesApply(MANY[:10], at_s=1.0), pack_entries(EntriesApply(MANY, (("mesh", "mesh"),), 1.0))
     assert pack_entries(few) == few
     assert len(many.packed) < 100_000
     assert (many.written, many.deleted, many.at_s) == ((), (("mesh", "mesh"),), 1.0)
     assert written_by(many) == MANY
-    assert not knows(level_of(few), "EntriesApply.packed")
-    assert knows(level_of(many), "EntriesApply.packed")
 
 
 def test_packed_entries_apply_like_unpacked_ones():

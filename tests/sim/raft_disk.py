@@ -109,11 +109,11 @@ class SimulatedDisk:
     def state_row(self) -> StateRow | None:
         return self._state
 
-    def rows(self, first: int = 0) -> Iterator[Row]:
+    def rows(self, first: int) -> Iterator[Row]:
         return iter([self.log[index] for index in sorted(self.log) if index >= first])
 
     def headers(self, before: int) -> Iterator[tuple[int, int, int, int]]:
-        return ((index, term, kind, len(data)) for index, term, kind, data, _ in self.rows() if index < before)
+        return ((index, term, kind, len(data)) for index, term, kind, data, _ in self.rows(0) if index < before)
 
     def commit(self, state: StateRow | None, delete_from: int | None, rows: Sequence[Row]) -> None:
         try:

@@ -80,7 +80,7 @@ def _site(host, service, name):
 
 
 async def set_up(world, pick):
-    defaults = (DIRECT, {"Config": {"capture_open_ports": True}})[pick((0, 1))]
+    defaults = (DIRECT, {})[pick((0, 1))]
     world.write("operator", ConfigEntrySet(ConfigEntry("proxy-defaults", "global", defaults)))
     await _add_service(world, "good", "web")
     _start_pod(world, "shop", "10.1.0.1")

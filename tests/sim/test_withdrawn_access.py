@@ -16,11 +16,10 @@ from msgspec.structs import replace
 from agent.cli.users import jobs, lifetimes
 from agent.common.rpc.calls import GrantNamesCall, LearnCall, LoginCall
 from agent.server.leader.learning import LearningKeeper
-from mesh.errors import MeshError, TooNew
+from mesh.errors import MeshError
 from mesh.model.acl import AclToken
 from mesh.model.command import AclDelete, AclSet, ConfigEntryDelete, IntentionDelete, IntentionUpsert
 from mesh.model.config_entry import SERVICE_INTENTIONS
-from mesh.model.formats import knows, level_of
 from mesh.model.intention import Intention
 from mesh.model.pairs import DAY_S, Pair
 from mesh.model.users import INVITED
@@ -229,20 +228,6 @@ def test_a_label_publishes_a_removed_site_once_it_gains_it_again(tmp_path):
     unpublish(host.world)
     assert host.deploy() == host.deploy(sites=(HOST_NAME,)) == ()
     assert SITE in host.world.access()
-
-
-def test_with_servers_of_0_7_the_host_knows_that_its_site_was_removed(tmp_path, monkeypatch):
-    def commit(world, command, commit_any=OperatedWorld.commit):
-        if knows(level_of(command), "LabelCallersSet.sites"):
-            raise TooNew("the servers are older")
-        return commit_any(world, command)
-
-    monkeypatch.setattr(OperatedWorld, "commit", commit)
-    host = LabelledHost(run(OperatedWorld.started), "good", tmp_path)
-    assert host.deploy("batch", sites=(HOST_NAME,)) == host.reboot() == ()
-    unpublish(host.world)
-    assert len(host.reboot()) == 1
-    assert host.world.access() & host.listed() == {("intention", "batch", SERVICE)}
 
 
 def _nothing(*_):

@@ -134,7 +134,7 @@ def _status(client: Any, change_id: str) -> str:  # noqa: ANN401 - botocore has 
     try:
         return str(client.get_change(Id=change_id)["ChangeInfo"]["Status"])
     except client.exceptions.ClientError as error:
-        if error.response["Error"]["Code"] != "AccessDenied":  # 0.5.0 did not need the permission
+        if error.response["Error"]["Code"] != "AccessDenied":  # the permission route53:GetChange is optional
             raise
         return "DENIED"
 

@@ -18,7 +18,6 @@ from agent.server.backups.schedule import ScheduledBackups
 from agent.server.raft.driver import RaftDriver
 from agent.server.raft.leadership import Leadership
 from agent.system.runtime import Runtime
-from mesh.model.formats import knows
 from mesh.state.snapshot import capture
 from mesh.state.store import Store
 
@@ -88,7 +87,7 @@ class ServerBackups:
         )
         if (key := self._store.agent_tls.recovery_key) is not None:
             return replace(status, key_state="confirmed" if key.is_confirmed else "unconfirmed")
-        return replace(status, key_state="none" if knows(self._store.formats, "AgentTls.recovery_key") else "")
+        return replace(status, key_state="none")
 
     async def run(self) -> None:
         """Take scheduled backups until cancelled. Return immediately if they are not configured."""

@@ -25,7 +25,6 @@ from agent.cluster.gossip.servers import (
     SERVER_ROLE,
     TLS_TAG,
     ServerMember,
-    is_below,
     is_own_address,
 )
 from agent.common.rpc.calls import (
@@ -52,18 +51,17 @@ from agent.common.rpc.port_tls import PortTls
 from agent.server.ca.leaf_terms import outage_warnings
 from agent.server.ca.name_owners import NameOwners
 from agent.server.ca.node_names import NAMES_MAX, displaced_message, is_revoked, name_conflict, name_in_use
-from agent.server.ca.revocations import granted_again, legacy_gaps, revocation_gaps
+from agent.server.ca.revocations import legacy_gaps, revocation_gaps
 from agent.system.net.addresses import join_address
 from agent.system.runtime import Runtime
 from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
 from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.acl.host_tokens import host_tokens, tokens_of_host
 from mesh.acl.owners import checked_names
-from mesh.agent_levels import LEVEL_0_6
 from mesh.ca import agents
 from mesh.ca.agents import proof
 from mesh.ca.parsing import converting_errors
-from mesh.errors import Code, NoLeader, NotFound, Refused, TooNew
+from mesh.errors import Code, NoLeader, NotFound, Refused
 from mesh.gossip.members import Member
 from mesh.model.agent_tls import (
     AgentKey,
@@ -75,7 +73,6 @@ from mesh.model.agent_tls import (
     datacenter_pattern,
 )
 from mesh.model.command import AclDelete, AgentKeySet, AgentTlsSet, Applied, Command, CommandResult, Deregister
-from mesh.model.formats import knows
 from mesh.names import fold, is_datacenter_name, is_node_name
 from mesh.state.encryption import new_recovery_key
 from mesh.state.store import Store
@@ -171,10 +168,10 @@ class AgentAuthority:
         """Create the agent CA's root if there is none. `is_secure` also requires certificates and encrypts backups."""
 
         def created(state: AgentTls) -> AgentTls:
-            first = replace(state, required=True, servers_by_token=True, clients_by_token=True) if is_secure else state
-            first = replace(first, host_tokens=is_secure and knows(self._store.formats, "AgentTls.host_tokens"))
-            if is_secure and knows(self._store.formats, "AgentTls.recovery_key"):
-                first = replace(first, recovery_key=state.recovery_key or new_recovery_key(secrets.token_bytes))
+            first = replace(state, host_tokens=is_secure)
+            if is_secure:
+                key = state.recovery_key or new_recovery_key(secrets.token_bytes)
+                first = replace(first, required=True, servers_by_token=True, clients_by_token=True, recovery_key=key)
             return state if state.roots else replace(first, roots=(self._new_root(None),))
 
         if not self._store.agent_tls.roots:
@@ -319,8 +316,7 @@ class AgentAuthority:
         return next(iter(self._store.agent_keys.rows.values())).expires_at_s < self._runtime.unix_time_s()
 
     async def _set_key(self, key: AgentKey) -> None:
-        if knows(self._store.formats, "AgentKeyRows"):
-            await self._apply(AgentKeySet(key, self._runtime.unix_time_s()))
+        await self._apply(AgentKeySet(key, self._runtime.unix_time_s()))
 
     def _seeds(self) -> tuple[str, ...]:
         servers = (one for one in self._members() if one.tags.get("role") == SERVER_ROLE and one.status == "alive")
@@ -378,7 +374,7 @@ class AgentAuthority:
             raise Refused(displaced_message(call.node), code=Code.NODE_REPLACED)
         if self._open_renewal() and (call.role != "client" or call.node not in self._running_clients()):
             return "the previous agent CA is being withdrawn, and only running clients may renew its certificates"
-        # Certificates of earlier releases have no recorded key.
+        # A stored certificate can be older than the table of keys.
         is_recorded = fold(call.node) in self._store.agent_keys.rows
         return "" if is_recorded else name_conflict(self._members(), call.node, agents.pin_of(csr))
 
@@ -514,13 +510,16 @@ class AgentAuthority:
             if self._is_repeated(state, token, call.node, pin):
                 return state
             uses = (*token.recent, AgentKey(call.node, pin, now_s + REPEAT_S))
-            recent = uses[-RECENT_USES_MAX:] if knows(self._store.formats, "JoinToken.recent") else ()
+            names = tuple(dict.fromkeys((*token.admitted, fold(call.node))))
+            is_many = ANY_NODE in names or len(names) > ADMITTED_MAX
+            used = replace(
+                token,
+                uses_left=token.uses_left - 1,
+                recent=uses[-RECENT_USES_MAX:],
+                admitted=(ANY_NODE,) if is_many else names,
+                used_at_s=now_s,
+            )
             rest = [one for one in state.join_tokens if one is not token]
-            used = replace(token, uses_left=token.uses_left - 1, recent=recent)
-            if knows(self._store.formats, "JoinToken.admitted"):
-                names = tuple(dict.fromkeys((*token.admitted, fold(call.node))))
-                is_many = ANY_NODE in names or len(names) > ADMITTED_MAX
-                used = replace(used, admitted=(ANY_NODE,) if is_many else names, used_at_s=now_s)
             return replace(state, join_tokens=_unexpired_tokens([*rest, used], now_s))
 
         await self.change(spent)
@@ -578,7 +577,7 @@ class AgentAuthority:
 
         def changed(state: AgentTls) -> AgentTls:
             kept = tuple(one for one in state.join_tokens if keeps_admission or not _has_admitted(one, node))
-            if not state.admissions_since_s and knows(self._store.formats, "AgentTls.admissions_since_s"):
+            if not state.admissions_since_s:
                 state = replace(state, admissions_since_s=revoked[node])
             return replace(state, revoked=state.revoked | revoked, join_tokens=kept)
 
@@ -596,16 +595,12 @@ class AgentAuthority:
         if (root := self._store.signing_root()) is None:
             return
         exposed = {fold(node): root.signing_key_id}
-        is_recordable = self._keys() and knows(self._store.formats, "AgentTls.gossip_digests")
-        digest = {fold(node): _gossip_digest(self._keys()[0])} if is_recordable else {}
-        try:
-            await self.change(
-                lambda state: replace(
-                    state, compromised=state.compromised | exposed, gossip_digests=state.gossip_digests | digest
-                )
+        digest = {fold(node): _gossip_digest(keys[0])} if (keys := self._keys()) else {}
+        await self.change(
+            lambda state: replace(
+                state, compromised=state.compromised | exposed, gossip_digests=state.gossip_digests | digest
             )
-        except TooNew as error:  # an upgrade must not keep the caller from rotating the CA
-            _LOG.warning("cannot record that %s is compromised: %s", node, error)
+        )
 
     def report(self, token: str = "") -> AgentTlsReport:
         """Return the status of TLS between agents: the settings, members, join tokens and revocations.
@@ -619,7 +614,6 @@ class AgentAuthority:
         created_at_s = (one.created_at_s for one in state.join_tokens if f".{one.token_id}." in token)
         # A new token is listed even if its TTL has already passed.
         unexpired = _unexpired_tokens(state.join_tokens, next(created_at_s, self._runtime.unix_time_s()))
-        older = (one.name for one in self._members() if is_below(LEVEL_0_6, one.tags))
         now_s, members = self._runtime.unix_time_s(), tuple(map(_describe_member, self._members()))
         uncertified = (member.node for member in members if member.status == "alive" and member.speaks != "certified")
         return AgentTlsReport(
@@ -627,8 +621,7 @@ class AgentAuthority:
                 *revocation_gaps(self._store.roots.rows, now_s),
                 *legacy_gaps(self._store, self._datacenter, now_s),
             ),
-            outage_warnings=tuple(outage_warnings(self._store, self._members(), uncertified, self._others())),
-            revoked_in_use=tuple(granted_again(self._store, self._datacenter, older)),
+            outage_warnings=tuple(outage_warnings(self._store, uncertified)),
             signed_by_active_ca=tuple(node for node, key in state.compromised.items() if key in active),
             signed_by_old_ca=tuple(node for node, key in state.compromised.items() if key in old),
             knows_gossip_key=tuple(node for node, digest in state.gossip_digests.items() if digest in digests),
@@ -658,15 +651,12 @@ class AgentAuthority:
 
     async def _require(self, action: RequireTls) -> None:
         if action.required and not self._store.agent_tls.roots:
-            raise Refused(
-                "the agents have no certificate authority yet: it is created once all servers are upgraded; "
-                "`mesh tls status` shows which are not"
-            )
+            raise Refused("the agents have no certificate authority yet; try again when the leader has created it")
         open_ones = [one.node for one in self.report().members if one.speaks != "certified" and one.status == "alive"]
         if action.required and open_ones and not action.force:
             raise Refused(
                 f"{len(open_ones)} agents have no certificate and would be locked out: {', '.join(open_ones[:10])}. "
-                "Upgrade them, then try again; `mesh tls status` lists them all"
+                "Their logs show why; `mesh tls status` lists them all"
             )
         servers, clients = action.servers_by_token, action.clients_by_token
         await self.change(

@@ -13,7 +13,7 @@ import trio
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from msgspec.structs import replace
 
-from agent.server.ca.revocations import HOST_MARKS, with_unmarked_expiry, without_expired
+from agent.server.ca.revocations import with_unmarked_expiry, without_expired
 from agent.system.runtime import Runtime
 from mesh.ca import authority
 from mesh.ca.authority import SigningKey
@@ -37,7 +37,6 @@ from mesh.errors import LimitExceeded, MeshError, NoLeader, PermissionDenied, Re
 from mesh.model.acl import AclToken
 from mesh.model.ca import OUTAGE_TOLERANCE, OWN_KEY, CaConfig, CaRoot, IssuedLeaf
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult, Rejected
-from mesh.model.formats import knows
 from mesh.proxy.sync_status import NodeProxies, proxies_lacking_root, proxies_trusting_other_roots
 from mesh.state.store import Store
 
@@ -312,8 +311,7 @@ class CertificateAuthority:
     async def _maintain_roots(self) -> None:
         rows, now_s = self._state.roots.rows, self._runtime.unix_time_s()
         kept = without_expired(without_expired_roots(rows, now_s=now_s), now_s)
-        if knows(self._state.formats, HOST_MARKS):
-            kept = tuple(with_reduced_bound(root, self._settings(), now_s) for root in kept)
+        kept = tuple(with_reduced_bound(root, self._settings(), now_s) for root in kept)
         if with_unmarked_expiry(self._state, kept, now_s) != rows:
             await self._write(kept, None, self._state.roots.changed_at)
         if len(kept) < len(rows):

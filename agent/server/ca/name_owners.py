@@ -23,7 +23,6 @@ from mesh.gateways.site_access import host_name_reason, running_names
 from mesh.model.acl import AclOwner, HostScope
 from mesh.model.ca import BACKDATE_S
 from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Deregister, LabelCallersSet, Rejected
-from mesh.model.formats import knows
 from mesh.model.host_workloads import PROJECT_KEY
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.reserved import is_server_service
@@ -111,9 +110,7 @@ class NameOwners:
     def _with_claim(self, row: AclOwner, new: Iterable[str], call: ClaimNamesCall) -> AclOwner:
         """Return the row after a claim. Raises PermissionDenied for the name of another project."""
         project_names.require_own_projects(self._store.acl, row, call.projects)
-        row = with_names(row, claimed=new)
-        is_supported = knows(self._store.formats, "AclOwner.projects")
-        return project_names.with_labels(row, call.projects, call.upstreams) if is_supported else row
+        return project_names.with_labels(with_names(row, claimed=new), call.projects, call.upstreams)
 
     def _sharing_hosts(self, name: str, node: str) -> list[str]:
         """Return the other hosts that own or run a service."""
@@ -226,7 +223,7 @@ class NameOwners:
                     raise Refused(f"no host {call.node[:128]!r} has joined; {fix}")
                 await self._grant(self._transferred(row, names, call.project) if call.project else row, names)
                 return
-            is_server = self._is_server(row.node) and knows(self._store.formats, "AclOwner.lost")
+            is_server = self._is_server(row.node)
             if is_server:  # root on a server runs services without claiming them
                 used = (name for name in self._used_names(row.node) if any(covers(given, name) for given in names))
                 row = with_names(row, claimed=used)

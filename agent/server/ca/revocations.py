@@ -6,18 +6,16 @@ from typing import Final
 from msgspec.structs import replace
 
 from mesh.acl.host_tokens import host_tokens
-from mesh.acl.owners import SITE, owned, owner_row
-from mesh.ca.authority import BACKDATE_S, trust_domain
+from mesh.acl.owners import SITE
+from mesh.ca.authority import trust_domain
 from mesh.ca.holders import REVOCATIONS_MAX, WHOLE_HOST, Holders, allows_marks, epochs_of, holder_of, revocations_of
 from mesh.ca.key_pairs import timestamp
 from mesh.errors import Refused
-from mesh.model.ca import CaRoot, Revocation
+from mesh.model.ca import BACKDATE_S, CaRoot, Revocation
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult
-from mesh.model.formats import knows
 from mesh.model.users import PORT_GRANT
 from mesh.state.store import Store
 
-HOST_MARKS: Final = "CaRoot.legacy_until_s"  # the format with which all servers use `Holders`
 ATTEMPTS: Final = 5  # of compare-and-set
 _CONSTRAINED: Final = "your CA's name constraints do not permit holder.invalid"
 
@@ -51,14 +49,14 @@ def without_expired(roots: tuple[CaRoot, ...], now_s: float, replaced: Collectio
 
 
 def with_unmarked_expiry(store: Store, roots: tuple[CaRoot, ...], now_s: float) -> tuple[CaRoot, ...]:
-    """Record when each root's leaves without the current marks expire, once no server signs such leaves."""
+    """Record when each root's leaves without the current marks expire, unless that is already stored."""
     used = {root.root_id: root.leaf_s_max for root in store.roots.rows if not root.is_pending}
 
     def with_expiry(root: CaRoot) -> CaRoot:
         expiry_s = (root.rotated_out_s or now_s) + used[root.root_id] if root.root_id in used else 0.0
-        if root.unmarked_until_s is None and knows(store.formats, "CaRoot.unmarked_until_s"):
+        if root.unmarked_until_s is None:
             root = replace(root, unmarked_until_s=expiry_s)
-        if root.legacy_until_s is None and knows(store.formats, HOST_MARKS):
+        if root.legacy_until_s is None:
             root = replace(root, legacy_until_s=expiry_s)
         return root
 
@@ -79,32 +77,23 @@ def revocation_gaps(roots: tuple[CaRoot, ...], now_s: float) -> Iterator[str]:
     if not revocations_of(roots):
         return
     if (until_s := max(root.unmarked_until_s or 0.0 for root in roots)) > now_s:
-        yield f"a revoked host's certificates from a release before 0.6.0 may be valid until {timestamp(until_s)}"
+        yield f"a revoked host's certificates without revocation marks may be valid until {timestamp(until_s)}"
     if not can_mark(roots):
         yield f"a revoked host's certificates stay valid until they expire, because {_CONSTRAINED}"
 
 
 def legacy_gaps(store: Store, datacenter: str, now_s: float) -> Iterator[str]:
-    """Yield the limits of the stored revocations while certificates that 0.6.0 signed may be valid."""
+    """Yield the limits of the stored revocations while certificates with legacy marks (`holder_of`) may be valid."""
     roots = store.roots.rows
     if not revocations_of(roots) or not _has_legacy_leaves(roots, now_s):
         return
     until_s = max(root.legacy_until_s or 0.0 for root in roots)
-    rest = f"from a release before 0.7.0 until {timestamp(until_s) if until_s else 'they expire'}"
+    rest = f"with legacy revocation marks until {timestamp(until_s) if until_s else 'they expire'}"
     for node in sorted({scope.node for _, scope in host_tokens(store.acl) if scope.is_server}):
         if revocations_of_node(store, datacenter, node, roots):
             yield f"{node} is a server, so proxies accept its revoked certificates {rest}"
     if any(origin.peer for origin in store.remotes.clusters):
         yield f"peers accept revoked certificates {rest}"
-
-
-def granted_again(store: Store, datacenter: str, nodes: Iterable[str]) -> Iterator[str]:
-    """Yield NAME=NODE for each name that one of the nodes owns again since a revocation under the active root."""
-    active = [root for root in store.roots.rows if root.active]
-    for node in nodes:
-        if names := sorted(filter(is_identity, owned(owner_row(store.acl, node)))):
-            revoked = {entry.name for entry in revocations_of_node(store, datacenter, node, active)}
-            yield from (f"{name}={node}" for name in names if name in revoked or WHOLE_HOST in revoked)
 
 
 def is_identity(name: str) -> bool:
@@ -117,7 +106,7 @@ def _holders_to_revoke(
 ) -> dict[str, str]:
     """Return the name of each holder that needs an entry, the most important first."""
     found: dict[str, str] = {}
-    if knows(store.formats, HOST_MARKS) and any(can_mark((root,)) for root in store.roots.rows):
+    if any(can_mark((root,)) for root in store.roots.rows):
         holders = holders_of(store, datacenter)
         found = {holders.of(node, name): name for name in ([WHOLE_HOST] if WHOLE_HOST in names else sorted(names))}
     if _has_legacy_leaves(store.roots.rows, now_s) or not can_mark(store.roots.rows):
@@ -134,8 +123,6 @@ async def revoke_certificates(
     names: Collection[str],
 ) -> str:
     """Revoke a node's certificates for these names, or all with WHOLE_HOST. Return why some stay valid, or ""."""
-    if not knows(store.formats, "CaRoot.unmarked_until_s"):
-        return "a server is older than 0.6.0"
     for _ in range(ATTEMPTS):
         table, now_s = store.roots, unix_time_s()
         if not table.rows or not (holders := _holders_to_revoke(store, datacenter, node, names, now_s)):

@@ -9,14 +9,12 @@ from agent.common.rpc.calls import WantImportsCall
 from agent.server.federation.link import Federation, Link
 from agent.system.ticks import tick_after
 from mesh.errors import MeshError, NoLeader
-from mesh.federation import IMPORTS_FORMAT
 from mesh.model.command import RemoteClusterDelete
-from mesh.model.formats import knows
 from mesh.model.remotes import Origin
 
 _LOG = logging.getLogger("mesh.federation")
 
-LOOK_S = 5.0  # nothing reports a change of the format level
+LOOK_S = 5.0  # no event reports that a silent datacenter has expired
 # A server that restarts while the WAN is cut knows no other datacenter. It keeps them for as long as gossip would have.
 UNSEEN_S = 72 * 3600.0
 
@@ -67,13 +65,12 @@ class Importer:
     async def run(self) -> None:
         """Start and stop links until cancelled. A datacenter that leaves is deleted, and is no longer trusted."""
         self._absent_since.clear()
+        self._is_running = True
         try:
             async with trio.open_nursery() as nursery:
                 while True:
                     self._changed = trio.Event()
-                    if knows(self._federation.store.formats, IMPORTS_FORMAT):
-                        self._is_running = True
-                        await self._reconcile(nursery)
+                    await self._reconcile(nursery)
                     with trio.move_on_at(tick_after(LOOK_S)):
                         await self._changed.wait()
         finally:

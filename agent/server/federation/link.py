@@ -19,7 +19,6 @@ from mesh.federation import import_problem
 from mesh.model.ca import CaRoots
 from mesh.model.check import ServiceHealth
 from mesh.model.command import Command, CommandResult, Rejected, RemoteClusterSet
-from mesh.model.formats import knows
 from mesh.model.query import (
     GetCaRoots,
     IndexedResult,
@@ -165,8 +164,7 @@ class Link:
             self._is_reachable.set()
         elif self._is_reachable.is_set():
             self._is_reachable = trio.Event()
-        is_stored = bool(problem) and knows(self._federation.store.formats, "RemoteCluster.cause")
-        cause = str(as_caused(problem).cause) if is_stored else ""
+        cause = str(as_caused(problem).cause) if problem else ""
         if (problem, cause) != (self._cluster.problem, self._cluster.cause):
             _LOG.info("%s: %s", self._origin, problem or "it is reachable")
             self._change(replace(self._cluster, problem=str(problem), cause=cause))
@@ -174,14 +172,13 @@ class Link:
     def _take_roots(self, result: IndexedResult[CaRoots]) -> None:
         roots = result.value
         if roots.roots:
-            pems = tuple(root.root_cert_pem for root in roots.roots)
-            can_store = knows(self._federation.store.formats, "RemoteCluster.revoked")
-            revoked = of_datacenter(self._origin.datacenter, revocations_of(roots.roots)) if can_store else ()
-            cluster = replace(self._cluster, trust_domain=roots.trust_domain, roots_pem=pems, revoked=revoked)
-            if knows(self._federation.store.formats, "RemoteCluster.outage_s"):
-                cluster = replace(
-                    cluster, outage_s=max((root.outage_s for root in roots.roots if root.active), default=0.0)
-                )
+            cluster = replace(
+                self._cluster,
+                trust_domain=roots.trust_domain,
+                roots_pem=tuple(root.root_cert_pem for root in roots.roots),
+                revoked=of_datacenter(self._origin.datacenter, revocations_of(roots.roots)),
+                outage_s=max((root.outage_s for root in roots.roots if root.active), default=0.0),
+            )
             self._change(cluster)
 
     def _take_gateways(self, rows: tuple[ServiceHealth, ...]) -> None:

@@ -24,7 +24,6 @@ from agent.server.state.writes import LocalWrites
 from mesh.errors import MeshError, NoLeader, NotLeader, OutcomeUnknown
 from mesh.gossip.events import GossipEvent
 from mesh.model.autopilot import AutopilotConfig
-from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.command import AutopilotSet, TombstonesReap, VirtualIpsBegin
 from mesh.state.store import Store
 from mesh.state.watch import EVERYTHING
@@ -54,13 +53,13 @@ class LeaderDuties:
         sessions: SessionKeeper,
         tokens: TokenKeeper,
         copies: AclReplicator,
-        virtual_network: str = VIRTUAL_NETWORK,
+        virtual_network: str,
         autopilot: AutopilotConfig,
         write_entries: Callable[[], Awaitable[None]],
         begin_agent_tls: Callable[[], Awaitable[None]],
-        intention_default: IntentionDefaultKeeper | None = None,
-        issuing: CertificateIssuing | None = None,
-        write_initial: Callable[[], Awaitable[None]] | None = None,
+        intention_default: IntentionDefaultKeeper,
+        issuing: CertificateIssuing,
+        write_initial: Callable[[], Awaitable[None]],
     ) -> None:
         """Create the task.
 
@@ -87,7 +86,7 @@ class LeaderDuties:
         self._write_initial = write_initial
         self._begin_agent_tls = begin_agent_tls
         self._intention_default = intention_default
-        self._added: list[Callable[[], Awaitable[None]]] = [] if issuing is None else [issuing.run]
+        self._added: list[Callable[[], Awaitable[None]]] = [issuing.run]
         self._first: list[Callable[[], Awaitable[None]]] = []
 
     def add_first(self, step: Callable[[], Awaitable[None]]) -> None:
@@ -127,6 +126,8 @@ class LeaderDuties:
             nursery.start_soon(self._end_with_term, term, nursery.cancel_scope)
             nursery.start_soon(self._end_with_restore, nursery.cancel_scope)
             await self._retry_until_done("committing the first entry of the term", self._raft.barrier)
+            # Before all other writes, which rely on the level. Migrations recognize a new cluster by its missing CA.
+            await self._retry_until_done("raising the log's format level", self._voters.begin_formats)
             nursery.start_soon(self._retry_until_done, "writing autopilot's settings", self._begin_autopilot)
             nursery.start_soon(self._retry_until_done, "writing the bootstrap config entries", self._write_entries)
             nursery.start_soon(self._voters.run)
@@ -137,14 +138,13 @@ class LeaderDuties:
             nursery.start_soon(self._copies.run)
             nursery.start_soon(self._writes.coordinates.run, self._writes.commit)
             nursery.start_soon(self._retry_until_done, "assigning virtual IPs to services", self._begin_virtual_ips)
-            if self._intention_default is not None:
-                # Before the CA exists, because agents trust the policy from then on.
-                await self._intention_default.settle()
-                nursery.start_soon(self._intention_default.run)
+            # Before the CA exists, because agents trust the policy from then on.
+            await self._intention_default.settle()
+            nursery.start_soon(self._intention_default.run)
             for step in self._first:
                 await step()
-            if self._write_initial is not None and self._store.signing_root() is None:
-                await self._retry_until_done("writing the initial protocol", self._write_initial)
+            if self._store.signing_root() is None:
+                await self._retry_until_done("writing the cluster's defaults", self._write_initial)
             await self._tokens.begun()  # the ACL mode must also be set before the CA exists
             await self._retry_until_done("initialising the certificate authority", self._authority.ensure_root)
             self._has_root = True

@@ -11,7 +11,7 @@ from agent.common.rpc.calls import CALLS, ServerSettings, ServerSettingsCall, de
 from agent.system.logs.repeats import OnceLog
 from agent.system.ticks import tick_after
 from mesh.authz.default_policy import cluster_default
-from mesh.errors import MeshError, TooNew
+from mesh.errors import MeshError
 from mesh.model.command import Command, IntentionDefaultSet
 from mesh.model.intention import IntentionAction
 from mesh.state.store import Store
@@ -20,7 +20,7 @@ _LOG = logging.getLogger("mesh.leader")
 
 POLL_S = 1.0  # no event announces a change of Raft's members
 CONFIRM_S = 2.0  # for one server to report its setting
-RETRY_S = 0.05  # while the servers agree on their format level
+RETRY_S = 0.05  # after a failed commit
 
 
 class IntentionDefaultKeeper:
@@ -49,16 +49,10 @@ class IntentionDefaultKeeper:
         self._once = OnceLog(_LOG)
 
     async def settle(self) -> None:
-        """Store the default intention policy that the servers' configurations specify, retrying until that succeeds.
-
-        Gives up with a warning if a server's version is too old to store the policy.
-        """
+        """Store the default intention policy that the servers' configurations specify, and retry until it is stored."""
         while (wanted := await self._wanted_default()) != self._store.intention_default:
             try:
                 await self._commit(IntentionDefaultSet(wanted))
-            except TooNew as error:
-                self._warn(f"agents do not inherit the default intention policy {wanted} yet: {error}")
-                return
             except MeshError as error:
                 _LOG.debug("storing the default intention policy: %s", error)
                 await trio.sleep(RETRY_S)
@@ -81,10 +75,11 @@ class IntentionDefaultKeeper:
         # Any holder of the gossip key can forge tags, so only the servers' own responses lift a deny.
         for peer in filter(None, peers):
             if await self._fetch_server_default(peer) != ServerSettings(peer.node_id, peer.intention_policy):
-                self._warn(
+                warning = (
                     f"the default intention policy stays deny: server {peer.name} does not confirm the setting in its "
                     "gossip tags. Start or remove that server; if it is running, the tags may be forged"
                 )
+                self._once.warn_of([warning])
                 return stored
         return wanted
 
@@ -96,6 +91,3 @@ class IntentionDefaultKeeper:
         except MeshError as error:
             _LOG.debug("asking %s for its default intention policy: %s", server.name, error)
             return None
-
-    def _warn(self, text: str) -> None:
-        self._once.warn_of([text])

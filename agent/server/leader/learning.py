@@ -14,7 +14,6 @@ from agent.system.ticks import poll_on_ticks
 from mesh.errors import InvalidRequest, LimitExceeded, MeshError
 from mesh.model.command import Command, CommandResult, ConfigEntrySet
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
-from mesh.model.formats import knows
 from mesh.model.learning import KEY_PREFIX, LEARNING_DAYS_MAX, WITH_EGRESS, checked_scope, egress_scopes, periods_of
 from mesh.model.ownership import unedited_mark
 from mesh.model.pairs import DAY_S
@@ -40,8 +39,6 @@ class LearningKeeper:
         scope, entry = checked_scope(call.scope), self._entry()
         if not 0 <= call.duration_s <= LEARNING_DAYS_MAX * DAY_S:
             raise InvalidRequest(f"learning can last at most {LEARNING_DAYS_MAX} days ({LEARNING_DAYS_MAX * 24}h)")
-        if call.duration_s and not knows(self._store.formats, "PairsRecord"):
-            raise InvalidRequest("some servers run an earlier release, so no call would be stored; upgrade them first")
         if entry.is_replicated:
             raise InvalidRequest("this datacenter follows the primary's rules; start and stop learning in the primary")
         periods = {name: until_s for name, until_s in periods_of(entry).items() if name != scope}

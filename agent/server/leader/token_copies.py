@@ -33,7 +33,6 @@ from mesh.acl.builtin import BUILTIN_POLICIES
 from mesh.errors import Code, DatacenterAway, MeshError, NotFound, Refused, UnknownToken
 from mesh.model.acl import AclAuthMethod, AclKind, AclRole, AclRow, AclSource, AclToken, AclUpdates
 from mesh.model.command import AclCopy, AclSet, Applied, Command, CommandResult
-from mesh.model.formats import knows
 from mesh.model.query import FindAclToken, ListAcl, ReadOptions
 from mesh.model.replication import PlannedChange, Primary
 from mesh.state.acl_copies import Copying, is_replicated, must_forward_write, planned_changes
@@ -153,8 +152,8 @@ class AclReplicator:
             updates = await self._primary().ask(AclNewsCall(known, copying.after, at_once=not has_received))
             has_received = True
             updates = updates or AclUpdates(known)
-            updates = replace(updates, source=self._storable_position(updates.source))
-            offered = _primary_of(replace(updates.source, datacenter=self.name))
+            updates = replace(updates, source=replace(updates.source, datacenter=self.name))
+            offered = _primary_of(updates.source)
             await self.pause.require_none(offered, partial(self._require_continuous, known, offered, updates.source))
             table = self._store.acl
             command = copying.take(table.rows, table.copies, table.source, updates)
@@ -163,12 +162,6 @@ class AclReplicator:
             if copying.after is None:
                 self.pause.clear()
             self._record_attempt("")
-
-    def _storable_position(self, source: AclSource) -> AclSource:
-        """Return the position with the primary's name, which an earlier release omits, if all servers can store it."""
-        if knows(self._store.formats, "AclSource.restore_id"):
-            return replace(source, datacenter=self.name)
-        return AclSource(source.cluster_id, source.index)
 
     async def _require_continuous(self, known: AclSource, offered: Primary, now: AclSource) -> None:
         require_not_replaced(_primary_of(known), offered)

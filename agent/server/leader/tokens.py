@@ -20,8 +20,8 @@ from mesh.state.watch import ACL
 _LOG = logging.getLogger("mesh.leader")
 
 RETRY_INTERVAL_S = 1.0
-SETTLE_INTERVAL_S = 0.05  # minimum pause between checks; also the retry delay while servers agree on a format level
-BEGIN_S = 5.0  # timeout, because older servers can block initialization indefinitely
+SETTLE_INTERVAL_S = 0.05  # minimum pause between checks; also the retry delay while there is no leader
+BEGIN_S = 5.0  # timeout, so that a failing ACL write cannot keep the CA from being created
 LOOK_INTERVAL_S = 30.0  # bounds the delay if the wall clock is changed
 ENDED_AT_ONCE_MAX = 256
 _NO_LONGER = (

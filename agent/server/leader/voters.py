@@ -22,6 +22,7 @@ from agent.system.logs.repeats import OnceLog
 from agent.system.net.addresses import join_address
 from agent.system.runtime import Runtime
 from agent.system.ticks import tick_after
+from mesh.agent_levels import PREVIOUS
 from mesh.autopilot import Autopilot, Health, ServerInputs, failure_tolerance, may_demote, may_lose_one, may_vote
 from mesh.errors import Code, MeshError, NotLeader, OutcomeUnknown, Refused, Unreachable
 from mesh.model.autopilot import AutopilotConfig
@@ -116,16 +117,20 @@ class VoterReconciler:
         await self._promote()
         if self._settings().cleanup_dead_servers:
             await self._remove_dead()
-        await self._begin_formats()
+        await self.begin_formats()
         await self._demote_replicas()  # last, because this server may step down
         return not all(map(self._is_replica, self._raft.status.learners))
 
-    async def _begin_formats(self) -> None:
-        """Switch the Raft log to the newest format version that all servers support.
+    async def begin_formats(self) -> None:
+        """Switch the Raft log to the newest format level that all servers support.
 
-        This never runs concurrently with a membership change, so an older server cannot be added during the switch.
+        That is at least the level of `PREVIOUS`, because no older server runs beside this one. A server that is down or
+        missing from gossip therefore cannot keep a new cluster, or one with old data, from starting.
+
+        Never call this concurrently with a membership change, which could add a server that lacks the new level. Raises
+        NotLeader or OutcomeUnknown if the commit fails.
         """
-        level = min(self._formats.levels().values())
+        level = max(PREVIOUS.formats, min(self._formats.levels().values()))
         if level > self._formats.in_force():
             _LOG.info("all servers support Raft log format version %d; switching the cluster to that format", level)
             await self._raft.propose(COMMAND_CODEC.encode(FormatsBegin(level)))

@@ -60,7 +60,7 @@ class LogTable(Protocol):
     def state_row(self) -> StateRow | None:
         """Return the stored Raft term, vote and their checksum, or None if they have never been stored."""
 
-    def rows(self, first: int = 0) -> Iterator[Row]:
+    def rows(self, first: int) -> Iterator[Row]:
         """Iterate in order over the log entries from index `first` on, as (index, term, kind, data, checksum)."""
 
     def headers(self, before: int) -> Iterator[tuple[int, int, int, int]]:
@@ -153,7 +153,7 @@ class SqliteLogTable:
         row: StateRow | None = self._db.execute("SELECT term, vote, crc FROM hard_state").fetchone()
         return row
 
-    def rows(self, first: int = 0) -> Iterator[Row]:
+    def rows(self, first: int) -> Iterator[Row]:
         """Iterate in order over the log entries from index `first` on, as (index, term, kind, data, checksum)."""
         return self._db.execute("SELECT id, term, kind, data, crc FROM entry WHERE id >= ? ORDER BY id", (first,))
 

@@ -387,11 +387,6 @@ class RaftDriver:
         peer = self._peer
         return peer is None or not peer.has_state or server_id in peer.log.configuration.server_ids
 
-    def is_voter(self) -> bool:
-        """Return whether this server is a voter in a Raft configuration that may still be in effect."""
-        in_effect = () if self._peer is None else self._peer.log.configurations_in_force
-        return any(self._node_id in one.voter_ids for one in in_effect)
-
     async def propose(self, data: bytes) -> object:
         """Replicate a command, wait until it is applied on this server, and return the state machine's result.
 

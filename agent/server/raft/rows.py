@@ -28,7 +28,7 @@ def _verified_entries(table: LogTable, first: int) -> Iterator[Entry]:
     """Yield the stored entries from index `first` on. Raise ProtocolError at a damaged entry or a gap."""
     previous: int | None = None
     try:
-        for index, term, kind, data, crc in table.rows(first) if first else table.rows():  # 0.2.0 had no `first`
+        for index, term, kind, data, crc in table.rows(first):
             if previous is not None and index != previous + 1:
                 raise ProtocolError(f"log entry {previous + 1} is missing (the next is {index})")
             is_typed = isinstance(term, int) and isinstance(kind, int) and isinstance(data, bytes)

@@ -439,7 +439,7 @@ class ServerBackend(RpcBackend):
         """Run a query that another agent has sent, and return the encoded result or its first part.
 
         A follower relays the leader's response without decoding it. A blocking query is authorized again whenever ACLs
-        change, because the calling agent may run an older version or be in another datacenter.
+        change, because the calling agent may be in another datacenter.
         """
         query = cast(ReadQuery[object], call.query)  # the result type varies by query, and is only passed through here
         is_health = isinstance(query.query if isinstance(query, ReadPeer) else query, ListServiceHealth)

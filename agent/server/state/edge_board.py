@@ -137,12 +137,6 @@ class EdgeCollector:
             responses = [self._responses[node] for node in sorted(self._responses)]
         finally:
             self._open, self._responses = False, {}
-        if call.signals is not None:  # older agents ignore `signals` and return edges instead
-            responses = [result for result in responses if result.signals is not None]
-        if call.signals is not None and call.signals.egress:  # and release 0.2.0 returns other metrics
-            responses = [result for result in responses if result.signals and result.signals.egress is not None]
-        if call.signals is not None and call.signals.routes:
-            responses = [result for result in responses if result.signals and result.signals.routes is not None]
         if call.outdated is not None:
             responses = [result for result in responses if result.outdated is not None]
         outdated = (result.outdated for result in responses if result.outdated is not None)

@@ -12,7 +12,8 @@ from agent.common.telemetry import Metrics
 from agent.server.raft.driver import RaftDriver
 from agent.server.raft.leadership import Leadership
 from agent.server.state.formats import ClusterFormats
-from mesh.errors import LimitExceeded, MeshError, NotLeader
+from mesh.agent_levels import PREVIOUS
+from mesh.errors import LimitExceeded, MeshError, NoLeader, NotLeader
 from mesh.model.command import (
     COMMAND_CODEC,
     Applied,
@@ -71,6 +72,7 @@ class LocalWrites:
         self._raft = raft
         self._leadership = leadership
         self._formats = formats
+        self._store = store
         self._metrics = metrics
         self._entry_lock = trio.Lock()
 
@@ -89,7 +91,7 @@ class LocalWrites:
     def check(self, command: Command) -> None:
         """On a follower, raise TooNew if any server runs a version that is too old to apply the command.
 
-        Followers check this before forwarding a write, because an older leader could not give a useful error.
+        Followers check this before forwarding a write, because a leader of `PREVIOUS` could not give a useful error.
         """
         if not self._leadership.is_leader:
             self._formats.require_known(command)
@@ -121,7 +123,7 @@ class LocalWrites:
             tell(cast(CommandResult | MeshError, result))
 
         try:
-            self._formats.require_in_force(command)
+            self._require_format(command)
             self._raft.propose_soon(COMMAND_CODEC.encode(command), applied)
         except MeshError:
             return False  # the fallback to `apply` finds the new leader or raises the error
@@ -150,10 +152,16 @@ class LocalWrites:
             lock.release()  # the command enters the log before the next owner runs, and so before its barrier
         # No deadline is needed: a proposal ends within raft.waiters.WAIT_S_MAX.
         started = trio.current_time()
-        self._formats.require_in_force(command)
+        self._require_format(command)
         result = cast(CommandResult, await self._raft.propose(COMMAND_CODEC.encode(command)))
         self._note_commit(started, metric)
         return result
+
+    def _require_format(self, command: Command) -> None:
+        """Raise NoLeader until the leader has raised the format level, and TooNew if a server lacks the command."""
+        if self._store.formats < PREVIOUS.formats:
+            raise NoLeader("the new leader has not raised the log's format level yet; try again")
+        self._formats.require_in_force(command)
 
     def _note_commit(self, started: float, metric: str) -> None:
         took_ms = (trio.current_time() - started) * 1000

@@ -5,7 +5,6 @@ from functools import partial
 import pytest
 import trio
 
-from agent.cluster.gossip.servers import LEVEL_TAG
 from agent.cluster.state.follow import Followers, follow
 from agent.common.rpc.calls import PropagationCall
 from mesh.errors import PermissionDenied
@@ -90,13 +89,10 @@ async def test_a_wait_outlasts_a_new_leader_and_a_new_stream(nursery):
         assert results == [(True, {})]
 
 
-async def test_older_agents_are_named_and_failed_ones_are_skipped():
+async def test_failed_agents_are_named_and_skipped():
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
         await (await calling(cluster, "c1")).may_respond.acquire()
-        gossip = cluster.agents["c1"].cluster.gossip
-        gossip.set_tags({**gossip.local_member().tags, LEVEL_TAG: "9"})
-        assert await waited(server.backend) == (False, {"c1": "too old"})
         await cluster.agents["c1"].kill()
         await until(lambda: any(one.status == "failed" for one in server.cluster.members()))
         assert await waited(server.backend) == (True, {"c1": "down"})

@@ -4,12 +4,10 @@ import random
 
 import pytest
 import trio
-from msgspec.structs import replace
 
-from agent.cluster.gossip.servers import LEVEL_TAG, PIN_TAG
+from agent.cluster.gossip.servers import PIN_TAG
 from agent.common.rpc.calls import AgentTlsCall, DiagnosticsCall, EdgesGatherCall, ProxyStatusCall, RevokeAgent
 from agent.host.workers.edges import EdgeReporter
-from agent.server.diagnostics import Diagnostics
 from agent.server.state import edge_board
 from mesh.errors import PermissionDenied
 from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule
@@ -105,7 +103,6 @@ async def test_an_agent_that_is_cut_off_is_listed_from_what_the_servers_know(nur
         await former.cluster.hand_over()
         found = await listed(healthy.backend, states, ("c2",), only_unsynced=True)
         assert found.stale_agents["c2"] >= 60
-        assert found.untracked_agents == ()
         reconnect()
         await listed(healthy.backend, states | {"api-proxy": "unknown"}, only_unsynced=True)
 
@@ -130,26 +127,6 @@ async def test_a_revoked_agent_is_not_stale():
         await listed(server.backend, {}, ("c1",))
         await server.backend.ask(AgentTlsCall(RevokeAgent("c1")))
         await listed(server.backend, {})
-
-
-@pytest.mark.parametrize("older", ["client", "server"])
-async def test_an_earlier_release_makes_no_agent_stale(older):
-    async with world(expect=1) as cluster:
-        server, client = await cluster.start_server("s1"), await connected(cluster, "c1")
-        await server.write(sidecar_on("c1"))
-        await cut_off(client)
-        await until(lambda: not server.cluster.subscriptions.stream_ages_s())
-        if older == "client":  # it has no subscriptions
-            gossip = client.cluster.gossip
-            gossip.set_tags({**gossip.local_member().tags, LEVEL_TAG: "6"})
-            await until(lambda: any(one.tags[LEVEL_TAG] == "6" for one in server.cluster.gossip.members()))
-        else:  # it ignores the field that asks for its streams
-            diagnostics: Diagnostics = server.backend._handlers[DiagnosticsCall].by.__self__
-            server.backend.answer(DiagnosticsCall, lambda call: diagnostics.answer(replace(call, with_streams=False)))
-        await pass_a_minute(server)
-        found = await listed(server.backend, {"api-proxy": "unknown"})
-        assert found.nodes[0].proxies[0].age_s is None
-        assert found.untracked_agents == (("c1",) if older == "client" else ("c1", "s1"))
 
 
 async def test_a_token_sees_only_the_nodes_and_services_that_it_may_read(nursery):

@@ -5,7 +5,6 @@ from pathlib import Path
 
 import pytest
 
-from agent.cluster.gossip import servers as membership
 from agent.common.config import load
 from agent.common.rpc.calls import TransferLeadership
 from agent.interfaces.analysis.checks.cluster import Health, Server, check_servers
@@ -84,19 +83,6 @@ async def test_a_replica_recovers_a_cluster_that_lost_all_voters(tmp_path: Path)
         (tmp_path / "raft/peers.json").write_text(json.dumps([{"id": "id-r1", "address": "127.0.0.1:1"}]))
         replica = await cluster.start_server("r1", tmp_path, read_replica=True)
         await until(lambda: replica.cluster.leadership.is_leader and "k" in replica.cluster.store.kv.rows)
-
-
-async def test_a_replica_ignores_a_leader_that_would_promote_it(
-    monkeypatch: pytest.MonkeyPatch, caplog: pytest.LogCaptureFixture
-) -> None:
-    async with world(expect=1) as cluster:
-        monkeypatch.setattr(membership, "REPLICA_SUPPORT_TAG", "unrelated")
-        old = await cluster.start_server("old")
-        monkeypatch.undo()
-        replica = await cluster.start_server("r1", read_replica=True)
-        await until(lambda: "does not replicate from server old" in caplog.text)
-        assert not replica.cluster.raft.has_state()
-        assert not old.cluster.voters.all_healthy()
 
 
 @pytest.mark.parametrize(

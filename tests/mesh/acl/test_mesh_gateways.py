@@ -43,5 +43,3 @@ def test_servers_mark_catalog_registrations_but_not_those_of_agents() -> None:
         assert is_authorized(command_to_append(store, who, command).service) == expected
         assert is_authorized(command_to_append(store, who, transaction).operations[0].service) == expected
     assert not is_authorized(command_to_append(store, ALLOW_ALL, replace(command, skip_node_update=True)).service)
-    store.formats = 0  # an older server would reject the mark
-    assert command_to_append(store, OPERATOR, command) is command

@@ -17,7 +17,7 @@ def signed(role="client", node="n1", root=AUTHORITY):
 
 def test_a_certificate_names_role_node_and_datacenter():
     identity = agents.read_agent(agents.load_pem(signed("server", "web.1")).public_bytes(agents.DER))
-    assert identity == ("server", "web.1", "dc1", NOW_S, NOW_S + agents.LEAF_LIFE_S)
+    assert identity == ("server", "web.1", "dc1", NOW_S, NOW_S + agents.LEAF_LIFE_S, None)
 
 
 def test_a_certificate_identifies_its_issuer():

@@ -129,7 +129,7 @@ def test_a_node_is_ready_only_if_all_its_proxies_are_known_to_be():
     changes = {
         "ready": {},
         "down": {"state": "agent down"},
-        "earlier release": {"trusted_roots": (), "leaf_roots": ()},
+        "no report": {"trusted_roots": (), "leaf_roots": ()},
         "no root": {"trusted_roots": ("old",)},
         "old leaf": {"leaf_roots": ("new", "old")},
     }

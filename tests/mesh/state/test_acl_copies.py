@@ -270,10 +270,10 @@ def test_the_change_log_is_bounded(monkeypatch):
     assert recent.after(6) == [(7, ("token", "7")), (7, ("token", "7"))]
 
 
-@pytest.mark.parametrize(("datacenter", "is_whole"), [("dc1", True), ("", False)])
-def test_a_restore_causes_a_full_listing_except_for_an_earlier_release_that_cannot_store_it(datacenter, is_whole):
+@pytest.mark.parametrize("datacenter", ["dc1", ""])
+def test_a_restore_causes_a_full_listing_even_if_the_stored_position_has_no_name(datacenter):
     _, there = fresh()
     known = AclSource("there", there.table.index, datacenter)
     there.write(AclSet(policy("q")))
     now = AclSource("there", there.table.index, "dc1", "restore")
-    assert next_updates(there.table.rows, there.table.recent, now, known, None).is_whole is is_whole
+    assert next_updates(there.table.rows, there.table.recent, now, known, None).is_whole

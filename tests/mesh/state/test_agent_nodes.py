@@ -3,7 +3,7 @@
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERF_HEALTH_ID, Check
 from mesh.model.command import Register, SessionCreate
-from mesh.model.formats import ADDITIONS
+from mesh.model.formats import Level
 from mesh.model.session import Session
 from tests.mesh.state.restores import restore, state
 
@@ -50,7 +50,7 @@ def test_nothing_is_removed_from_the_backup_of_another_cluster():
     assert list(restore(state(agent("new", node_id=OTHER_ID)), backup).catalog.services) == [("host", "old")]
 
 
-def test_while_a_server_is_older_the_whole_catalog_is_restored():
-    level = ADDITIONS.index("a restore keeps the nodes of agents")
+def test_a_restore_in_an_old_log_replaces_the_whole_catalog():
+    level = Level.RESTORE_KEEPS_NODES - 1
     store = restore(state(agent("new"), level=level), state(agent("old"), level=level))
     assert list(store.catalog.services) == [("host", "old")]

@@ -27,7 +27,7 @@ def test_entries_and_resources_are_applied_together_or_not_at_all(log):
         log.rejection(EntriesApply((resource, rules, permissive, allowing, bad)))
         assert log.fsm.state_hash() == before
     log.rejection(EntriesApply((resource, permissive)))
-    log.rejection(ConfigEntrySet(resource))  # by itself an older server would take it otherwise
+    log.rejection(ConfigEntrySet(resource))
     assert log.apply(EntriesApply((resource, rules, permissive, allowing), at_s=5.0)).ok
     assert [entry.name for entry in run(log.store, ListConfigEntries(RESOURCE)).value] == [resource.name]
     assert run(log.store, GetIntention("api", "web")).value.created_at_s == 5.0

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from mesh.errors import ProtocolError, StorageFailed
+from mesh.errors import Code, ProtocolError, StorageFailed
 from mesh.model.ca import CaConfig, CaRoot
 from mesh.model.catalog import Node, Proxy, Service, Upstream
 from mesh.model.check import Check
@@ -322,7 +322,7 @@ def test_a_bug_in_apply_returns_an_error_and_a_memory_error_stops_the_server(mon
 
     monkeypatch.setattr(fsm.store, "apply", broken)
     assert fsm.apply(50, COMMAND_CODEC.encode(KvSet("a"))) == Rejected(
-        50, "entry 50 cannot be applied: KeyError (this is a bug; please report it)"
+        50, "entry 50 cannot be applied: KeyError (this is a bug; please report it)", Code.OTHER
     )
     with pytest.raises(MemoryError):
         fsm.apply(51, COMMAND_CODEC.encode(KvSet("a")))

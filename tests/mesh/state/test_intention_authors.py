@@ -15,11 +15,11 @@ from mesh.model.command import (
 )
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.folders import marked
-from mesh.model.formats import ADDITIONS, LEVEL
+from mesh.model.formats import LEVEL, Level
 from mesh.model.intention import Intention
 from mesh.model.intention_authors import LABEL_DESCRIPTION, authors_of, label_intention, overruled
 from mesh.model.ownership import OWNER_KEY, SHARED_KEY
-from mesh.state import label_callers, snapshot
+from mesh.state import snapshot
 from mesh.state.applied_intentions import applied_intentions, was_changed_elsewhere
 from mesh.state.screening import result_without_log
 from mesh.state.store import Store
@@ -124,7 +124,7 @@ def test_an_upgrade_finds_the_authors_and_only_a_sole_host_deletes_an_old_label(
         EntriesApply((entry("jobs"),)),
         IntentionUpsert(label_intention("web", "db", 0.0)),
         Register(Node("old", "10.0.0.1"), Service("db", "db")),
-        level=ADDITIONS.index("AclOwner.upstreams"),
+        level=Level.LABEL_CALLERS - 1,
     )
     assert cluster.write(FormatsBegin(LEVEL), label("a")) == {
         "jobs": "the folder f1",
@@ -144,10 +144,3 @@ def test_a_label_adds_to_an_entry_that_its_owner_shares():
     cluster = Cluster(owned, label("a", "web", "pod"))
     assert cluster.write(owned) == {"pod": "an operator; mesh.allow on a", "web": "mesh.allow on a"}
     assert cluster.write(label("a")) == {"pod": "an operator"}
-
-
-def test_the_functions_of_0_7_0_still_predict_the_effect_of_a_list():
-    store = Cluster(label("a", "web", sites=("https://db.example",), withdrawn=("https://db.example",))).store
-    assert [rule.source for rule in label_callers.new_intentions(store.intentions, label("a", "web", "job"))] == ["job"]
-    assert label_callers.changes_nothing(store.intentions, store.catalog, label("a", "web"))
-    assert not label_callers.changes_nothing(store.intentions, store.catalog, label("a", "job"))

@@ -37,7 +37,7 @@ def test_sources_of_one_precedence_stay_in_their_order_once_all_servers_keep_it(
 def test_an_entrys_jwt_requirement_stays_with_all_its_rules(log):
     token = {"Providers": [{"Name": "okta"}]}
     entry = ConfigEntry("service-intentions", "web", {"JWT": token, "Sources": [{"Name": "a", "Action": "allow"}]})
-    assert log.rejection(ConfigEntrySet(entry)) == "JWT is not supported in service-intentions"  # as older servers do
+    assert log.rejection(ConfigEntrySet(entry)) == "JWT is not supported in service-intentions"  # as in an old log
     log.apply(FormatsBegin(LEVEL))
     log.apply(ConfigEntrySet(entry))
     log.apply(IntentionUpsert(Intention("b", "web")))

@@ -7,7 +7,7 @@ from mesh.model.acl import AclToken, GatewayScope
 from mesh.model.agent_tls import AgentTls
 from mesh.model.ca import CaConfig, CaRoot
 from mesh.model.command import AclSet, CaRootsSet, RemoteClusterSet
-from mesh.model.formats import ADDITIONS, LEVEL
+from mesh.model.formats import LEVEL, Level
 from mesh.model.remotes import Origin, RemoteCluster
 from tests.mesh.state.restores import restore, state
 
@@ -55,8 +55,8 @@ def test_a_later_backup_brings_its_ca():
     assert roots_after(ca([FIRST], [SECOND]), ca([FIRST], [SECOND], [THIRD])) == ["third"]
 
 
-def test_while_a_server_is_older_the_backups_ca_is_restored():
-    level = ADDITIONS.index("a restore keeps credentials")
+def test_a_restore_in_an_old_log_installs_the_backups_ca():
+    level = Level.RESTORE_KEEPS_CREDENTIALS - 1
     assert roots_after(ca([FIRST], [SECOND], level=level), ca([FIRST], level=level)) == ["first"]
 
 

@@ -14,7 +14,7 @@ from mesh.model.command import (
     Rejected,
 )
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
-from mesh.model.formats import LEVEL, knows, level_of
+from mesh.model.formats import LEVEL
 from mesh.model.intention import Intention
 from mesh.model.ownership import CREATED_KEY, OWNER_KEY
 from tests.mesh.state.state_log import Log
@@ -66,10 +66,6 @@ def test_an_owner_takes_no_entry_that_was_written_directly_and_frees_the_name_wh
 
 def test_a_direct_write_cannot_name_an_owner():
     assert "reserved" in current_log().apply(ConfigEntrySet(replace(DEFAULTS, meta={OWNER_KEY: "east"}))).reason
-
-
-def test_owners_wait_for_all_servers_to_know_them():
-    assert knows(level_of(written_by("east", DEFAULTS)), "EntriesApply.owner")
 
 
 def test_the_resources_of_one_write_are_ordered_by_their_creation_at_the_owner():

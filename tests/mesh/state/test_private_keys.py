@@ -2,9 +2,8 @@
 
 import pytest
 
-from mesh.model.command import ConfigEntryDelete, ConfigEntrySet, EntriesApply, Rejected
+from mesh.model.command import ConfigEntryDelete, EntriesApply, Rejected
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.formats import knows, level_of
 from mesh.model.private_keys import HIDDEN_KEY, private_key_of, with_private_key
 from mesh.model.query import GetConfigEntry, ListConfigEntries, ListScopedEntries
 from mesh.model.scopes import GATEWAYS
@@ -53,8 +52,3 @@ def test_a_rejected_batch_restores_the_keys_that_it_deleted():
     log.apply(EntriesApply((SECRET,)))
     result = log.apply(EntriesApply((ConfigEntry("no-such-kind", "x"),), deleted=((RESOURCE, SECRET.name),)))
     assert (type(result), stored_key(log.store, SECRET)) == (Rejected, KEY_PEM)
-
-
-def test_a_key_is_not_written_while_a_server_would_return_it():
-    for command in (EntriesApply((SECRET,)), ConfigEntrySet(INLINE)):
-        assert knows(level_of(command), "private keys are hidden")

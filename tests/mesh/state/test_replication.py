@@ -27,7 +27,7 @@ from mesh.model.command import (
     RestoreEnd,
 )
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
-from mesh.model.formats import ADDITIONS, LEVEL
+from mesh.model.formats import LEVEL, Level
 from mesh.model.intention import Intention
 from mesh.model.intention_authors import CALLER_DESCRIPTION
 from mesh.model.ownership import OWNER_KEY
@@ -441,7 +441,7 @@ def test_a_flag_or_label_yields_to_the_primarys_deny_and_does_not_return(allow):
 
 
 def test_an_upgrade_lets_the_primarys_deny_replace_an_existing_flag():
-    primary, secondary = Site(), Site("initial", ADDITIONS.index("automatic intentions yield"))
+    primary, secondary = Site(), Site("initial", Level.AUTOMATIC_INTENTIONS_YIELD - 1)
     secondary.write(FLAG)
     primary.write(rule("web", "pay"))
     secondary.pull(primary)

@@ -4,7 +4,7 @@ from mesh.model.acl import AclToken, Grants
 from mesh.model.ca import CaConfig, CaRoot
 from mesh.model.command import AclSet, CaRootsSet, ConfigEntrySet, IntentionDelete, IntentionUpsert
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
-from mesh.model.formats import ADDITIONS
+from mesh.model.formats import Level
 from mesh.model.intention import Intention
 from mesh.model.users import User
 from mesh.state.returning_access import LINES_MAX, limited, returning_access
@@ -52,4 +52,4 @@ def test_another_cluster_takes_the_backups_users():
 def test_deleted_intentions_are_stored_once_all_servers_can():
     commands = IntentionUpsert(Intention("Web", "db")), IntentionDelete("web", "db")
     assert restore_store(state(*commands).snapshot()()).pairs.withdrawn() == [("db", "web")]
-    assert state(*commands, level=ADDITIONS.index("WithdrawnPairRows")).store.pairs.withdrawn() == []
+    assert state(*commands, level=Level.WITHDRAWN_PAIRS - 1).store.pairs.withdrawn() == []

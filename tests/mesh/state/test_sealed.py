@@ -1,7 +1,7 @@
 """Only the gossip key opens the agent CA in a backup."""
 
 from mesh.model.agent_tls import AgentRoot, AgentTls
-from mesh.state.sealed import NONCE_BYTES, Membership, seal, sealed_in, unseal
+from mesh.state.sealed import NONCE_BYTES, Membership, seal, sealed_copies, unseal
 from mesh.state.snapshot import capture, restore_store
 from mesh.state.store import Store
 
@@ -14,7 +14,7 @@ def backup():
 
 
 def test_a_keyring_with_the_key_in_use_opens_a_backup():
-    sealed = sealed_in([backup()])
+    (sealed,) = sealed_copies([backup()])
     assert unseal(sealed, [OTHER, KEY]) == MEMBERSHIP
     assert unseal(sealed, [OTHER]) is None
     assert unseal(sealed[:-1] + bytes([sealed[-1] ^ 1]), [KEY]) is None
@@ -22,4 +22,4 @@ def test_a_keyring_with_the_key_in_use_opens_a_backup():
 
 def test_a_restore_in_a_running_cluster_ignores_the_sealed_part():
     assert restore_store([backup()], written_at=5).agent_tls == AgentTls()
-    assert sealed_in(capture(Store(), as_backup=True)()) == b""
+    assert sealed_copies(capture(Store(), as_backup=True)()) == ()

@@ -42,11 +42,3 @@ def test_addresses_follow_registrations_nodes_and_config_entries():
         reading = run(store, QUERY)
         assert ([row.addresses for row in reading.value], reading.index) == ([expected], index)
         assert result_codec(QUERY).decode(result_codec(QUERY).encode(reading.value)) == reading.value
-
-
-def test_the_response_of_an_older_server_has_no_addresses():
-    store = Store()
-    store.apply(1, VirtualIpsBegin(), set())
-    store.apply(2, Register(Node("a", "10.0.0.1"), SIDECAR), set())
-    sent = result_codec(ListVirtualIps()).encode(run(store, ListVirtualIps()).value)
-    assert [(row.service, row.addresses) for row in result_codec(QUERY).decode(sent)] == [("db", None)]

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 
 from mesh.model.command import ConfigEntrySet, EntriesApply, FormatsBegin, IntentionDelete, IntentionUpsert, Rejected
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
-from mesh.model.formats import ADDITIONS, LEVEL
+from mesh.model.formats import LEVEL, Level
 from mesh.model.intention import MODE_KEY, Intention
 from mesh.model.ownership import OWNER_KEY, SHARED_KEY
 from tests.mesh.state.state_log import Log
@@ -108,8 +108,8 @@ def test_a_whole_entry_is_not_shared():
     assert "written directly" in log_of(ConfigEntrySet(whole)).rejection(owned("allow"))
 
 
-def test_sharing_waits_for_all_servers():
-    level = ADDITIONS.index("SharedSource")
+def test_an_old_log_replays_without_sharing():
+    level = Level.SHARED_INTENTIONS - 1
     assert "is owned by east" in log_of(owned("allow"), level=level).rejection(direct("allow", "billing"))
     assert "written directly" in log_of(direct("allow", "billing"), level=level).rejection(owned("allow"))
 

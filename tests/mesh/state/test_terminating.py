@@ -7,7 +7,7 @@ import pytest
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import ConfigEntryDelete, ConfigEntrySet, Deregister, FormatsBegin, Register, VirtualIpsBegin
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.formats import ADDITIONS, LEVEL
+from mesh.model.formats import LEVEL, Level
 from mesh.model.query import GetCatalogSummary, ListServiceHealth, ListServiceNodes, ListVirtualIps
 from mesh.state import snapshot
 from mesh.state.queries import position, run
@@ -73,7 +73,7 @@ def test_a_service_of_another_kind_with_the_gateways_name_gets_no_calls():
 
 
 def test_linked_services_get_virtual_ips_once_all_servers_assign_them():
-    store = store_of(linking("a"), level=ADDITIONS.index("linked services have virtual IPs"))
+    store = store_of(linking("a"), level=Level.LINKED_VIRTUAL_IPS - 1)
     assert addressed(store) == set()
     store.apply(9, FormatsBegin(LEVEL), set())
     assert addressed(store) == {"a"}

@@ -12,7 +12,7 @@ from mesh.state.store import Store
 TREES = (KvOperation("get-tree", "a/"),) * 127
 
 
-def test_a_server_rejects_repeated_reads_that_an_older_client_forwards():
+def test_a_server_rejects_repeated_reads_that_a_client_forwards():
     with pytest.raises(Refused, match=r"\(127 > 4\)"):
         transactions.read(Store(), TREES)
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from mesh.errors import Code
 from mesh.model.catalog import Node, Service
 from mesh.model.check import Check
 from mesh.model.command import (
@@ -234,7 +235,7 @@ def test_a_restored_backup_keeps_locks_and_lock_delays():
 def test_too_many_operations_are_rejected():
     state = State(KvSet("k"))
     assert state.apply(Transaction((KvOperation("get", "k"),) * 129)) == Rejected(
-        2, "Transaction contains too many operations (129 > 128)"
+        2, "Transaction contains too many operations (129 > 128)", Code.OTHER
     )
 
 
@@ -252,4 +253,4 @@ def test_too_many_operations_are_rejected():
 def test_a_session_needs_a_valid_node_or_checks(session, reason):
     state = with_locks()
     state.apply(Register(Node("n1", "::1"), None, (Check("n1", "down", "down", status="critical"),)))
-    assert state.apply(SessionCreate(session)) == Rejected(9, reason)
+    assert state.apply(SessionCreate(session)) == Rejected(9, reason, Code.OTHER)

@@ -9,9 +9,8 @@ from agent.common.config.values import BackupSchedule
 from agent.common.rpc.calls import AgentTlsCall, ArchiveCall, KeyringCall, RecoveryKeyCall, RotateAuthority
 from agent.server.backups.snapshot_archive import read_archive
 from mesh.errors import NotFound, ProtocolError, Refused
-from mesh.model.formats import knows
 from mesh.state.encryption import KEY_PREFIX
-from mesh.state.sealed import sealed_in, unseal
+from mesh.state.sealed import sealed_copies, unseal
 from tests.support.agents.clusters import until, world
 from tests.tools.record_release import FORMAT_LEVELS, RELEASED
 
@@ -41,7 +40,7 @@ async def test_a_secure_clusters_first_backup_is_encrypted_and_its_key_outlasts_
     with saved.open("rb") as file, read_archive(file, None)[1] as state:
         plain = state.read()
     assert key.encode() not in plain
-    assert unseal(sealed_in([plain]), [b"n" * 32]).agent_tls.recovery_key is None
+    assert unseal(sealed_copies([plain])[0], [b"n" * 32]).agent_tls.recovery_key is None
 
 
 async def test_another_cluster_gets_a_key_on_request_and_only_its_servers_receive_it():
@@ -62,5 +61,5 @@ async def test_another_cluster_gets_a_key_on_request_and_only_its_servers_receiv
 @pytest.mark.parametrize("path", sorted(RELEASED.glob("*/backup.snap")), ids=lambda path: path.parent.name)
 def test_verify_names_the_flag_that_restores_the_backup_of_each_release(path):
     result = CliRunner().invoke(snapshot, ["verify", str(path), "-recovery-key", KEY_PREFIX + "0" * 64])
-    flag = "pass -keyring" if knows(FORMAT_LEVELS[path.parent.name], "SealedRows") else "-new-keys"
+    flag = "pass -keyring" if FORMAT_LEVELS[path.parent.name] >= 95 else "-new-keys"  # the level of sealed backups
     assert (result.exit_code, flag in result.output) == (1, True)

@@ -9,7 +9,7 @@ from hashlib import sha512
 import pytest
 
 from agent.server.backups.snapshot_archive import ArchiveMeta, blocks, pieces, read_archive, write_archive
-from mesh.errors import ProtocolError
+from mesh.errors import Code, ProtocolError
 from mesh.model.command import COMMAND_CODEC, Applied, KvSet, Rejected, RestoreChunk, RestoreEnd
 from mesh.raft.ready import SlowApply
 from mesh.state.fsm import Fsm
@@ -149,7 +149,7 @@ def test_mismatched_chunks_change_nothing() -> None:
     assert isinstance(apply(103, RestoreChunk("s", 3, b"def")), Rejected)
     assert isinstance(apply(104, RestoreEnd("r", 4)), Rejected)
     assert apply(105, RestoreEnd("r", 3)) == Rejected(
-        105, "the snapshot to restore is damaged: Error -3 while decompressing data: incorrect header check"
+        105, "the snapshot to restore is damaged: Error -3 while decompressing data: incorrect header check", Code.OTHER
     )
     assert fsm.state_hash() == before
 

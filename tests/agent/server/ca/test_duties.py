@@ -14,7 +14,7 @@ from mesh.ca.svid import verify_chain
 from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, OutcomeUnknown, Refused
 from mesh.model.agent_tls import AgentTls
 from mesh.model.ca import LEAF_LIFETIME_S, CaConfig
-from mesh.model.command import COMMAND_CODEC, AgentTlsSet, FormatsBegin, Rejected
+from mesh.model.command import COMMAND_CODEC, AgentTlsSet, CaRootsSet, FormatsBegin, Rejected
 from mesh.model.formats import LEVEL
 from mesh.model.query import GetCaConfig, GetCaRoots, result_codec
 from mesh.names import agent_spiffe_id, server_spiffe_id, service_spiffe_id
@@ -60,6 +60,13 @@ class Server:
 
 def web_csr(server):
     return create_csr(KEY, service_spiffe_id(server.roots().trust_domain, "dc1", "web"))
+
+
+async def store_as_unmarked(server):
+    """Give the roots the form of stored data whose leaves have no marks."""
+    table = server.fsm.store.roots
+    roots = tuple(replace(root, unmarked_until_s=None, legacy_until_s=None) for root in table.rows)
+    await server.apply(CaRootsSet(table.cluster_id, roots, cas_index=table.changed_at))
 
 
 async def test_first_leader_makes_the_root_and_the_next_one_keeps_it():
@@ -443,10 +450,11 @@ async def test_no_root_is_retired_while_a_compromised_node_has_certificates_from
 
 
 @pytest.mark.parametrize(
-    ("is_upgraded", "count", "gap"), [(True, 1, "before 0.6.0"), (False, REVOCATIONS_MAX + 1, "above the limit")]
+    ("has_unmarked_leaves", "count", "gap"),
+    [(True, 1, "without revocation marks"), (False, REVOCATIONS_MAX + 1, "above the limit")],
 )
 async def test_an_incomplete_revocation_is_reported_until_its_certificates_expire_or_their_root_is_retired(
-    autojump_clock, is_upgraded, count, gap
+    autojump_clock, has_unmarked_leaves, count, gap
 ):
     server = Server()
     store = server.fsm.store
@@ -457,10 +465,9 @@ async def test_an_incomplete_revocation_is_reported_until_its_certificates_expir
     async def revoke(count):
         await revoke_certificates(store, server.apply, "dc1", lambda: NOW_S, "host", [f"s{n}" for n in range(count)])
 
-    if is_upgraded:
-        await server.authority.ensure_root()
-    await server.apply(FormatsBegin(LEVEL))
     await server.authority.ensure_root()
+    if has_unmarked_leaves:
+        await store_as_unmarked(server)
     assert not gaps()
     await revoke(count)
     await server.authority.renew()
@@ -554,10 +561,10 @@ async def test_the_tolerance_cannot_be_raised_beyond_the_expiry_of_the_root(auto
         await tolerate(server, "720h")
 
 
-async def test_a_host_needs_entries_for_its_names_only_until_the_leaves_of_0_6_expire(autojump_clock):
+async def test_a_host_needs_entries_for_its_names_only_until_the_leaves_with_legacy_marks_expire(autojump_clock):
     server = Server()
     await server.authority.ensure_root()
-    await server.apply(FormatsBegin(LEVEL))
+    await store_as_unmarked(server)
     await tolerate(server, "720h")
     await revoke_names(server, WHOLE_HOST, "web", node="early")
     await tend_for(server, 3.1)

@@ -1,14 +1,11 @@
 """A host follows the outage tolerance, and opting in names the agents and peers that do not."""
 
 import pytest
-from msgspec.structs import replace
 
 from agent.cluster.ca import leaves
-from agent.cluster.gossip.servers import LEVEL_TAG
 from agent.common.rpc.calls import ConfigureCaCall
 from agent.server.ca.leaf_terms import outage_warnings
 from agent.system.runtime import Runtime
-from mesh.agent_levels import LEVEL_0_5, LEVEL_0_6
 from mesh.model.ca import CaConfig
 from mesh.model.command import RemoteClusterSet
 from mesh.model.remotes import Origin, RemoteCluster
@@ -32,23 +29,11 @@ async def test_a_host_renews_its_leaves_when_the_tolerance_is_raised_or_reduced(
             await until(lambda hours=hours: manager.current("web").issued.extension_s == hours * 3600)
 
 
-async def test_the_warnings_name_older_agents_and_peers():
-    async with world(expect=1) as cluster:
-        current = (await cluster.start_server("s1")).cluster.gossip.local_member()
-    older = [
-        replace(current, name=name, status=status, tags={**current.tags, LEVEL_TAG: str(level)})
-        for name, status, level in (
-            ("five", "failed", LEVEL_0_5),
-            ("six", "alive", LEVEL_0_6),
-            ("gone", "left", LEVEL_0_5),
-        )
-    ]
+def test_the_warnings_name_peers_that_ignore_revocations():
     store = Store()
     for name in ("new", "old"):
         peer = RemoteCluster(Origin(peer=name), checks_revocations=name == "new")
         store.remotes.apply(RemoteClusterSet(peer), 1, set())
-    assert list(outage_warnings(store, [current, *older], (), ())) == [
-        "these agents ignore revocations until you upgrade them: five",
+    assert list(outage_warnings(store, ())) == [
         "these peers ignore revocations until their servers are upgraded: old",
-        "these hosts keep short certificates until you upgrade them: five, six",
     ]

@@ -33,7 +33,6 @@ from agent.common.rpc.calls import (
     SignLeafCall,
 )
 from agent.interfaces.api.acl.owners import NameOwnersApi
-from agent.interfaces.api.service_mesh.label_callers import set_labels
 from agent.server.ca import revocations
 from agent.server.ca.leaf_terms import leaf_terms
 from agent.server.ca.name_owners import NameOwners
@@ -44,7 +43,7 @@ from mesh.acl.host_tokens import SHARED_POLICY
 from mesh.acl.owners import FORMER, owned, owner_row
 from mesh.ca.holders import epochs_of, is_revoked, revocations_of
 from mesh.ca.leaf import pem_to_der
-from mesh.errors import NotFound, PermissionDenied, Refused, TooNew, UnknownToken, Unreachable
+from mesh.errors import NotFound, PermissionDenied, Refused, UnknownToken, Unreachable
 from mesh.gateways.acme.orders import ISSUED_FOR
 from mesh.model.acl import AclOwner, AclPolicy, AclToken, GatewayScope, Grants, HostScope, Rule
 from mesh.model.ca import CaConfig
@@ -58,7 +57,6 @@ from mesh.model.command import (
     EntriesApply,
     IntentionDelete,
     IntentionUpsert,
-    LabelCallersSet,
     Register,
     RemoteClusterSet,
 )
@@ -157,7 +155,6 @@ async def test_a_revocation_covers_the_certificates_of_one_host_and_name_until_a
         await server.backend.ask(GrantNamesCall(node="evil", names=("web",), revokes=True))
         again = await leaf_of(evil, "web")
         assert revoked(*lost, *kept, again) == [True] * 3 + [False] * 3
-        assert list(revocations.granted_again(good.store, "dc1", ("good", "evil"))) == ["web=evil"]
         assert not (await server.backend.ask(AgentTlsCall(RevokeAgent("evil")))).revocation_gaps
         assert revoked(*kept, again) == [False, True, True]
         assert not revocations_of(revocations.without_expired(good.store.roots.rows, again.valid_before_s + 3600))
@@ -175,7 +172,7 @@ def is_rejected(store, leaf):
     return is_revoked(pem_to_der(leaf.certificate_pem)[0], epochs_of(revocations_of(store.roots.rows)))
 
 
-async def test_only_the_revocable_leaves_of_current_hosts_are_extended():
+async def test_only_the_revocable_leaves_of_hosts_are_extended():
     async with two_hosts() as (_, server, host, _other):
         await server.backend.ask(ConfigureCaCall(CaConfig(settings={"OutageTolerance": "336h"})))
         await host.claim("stopped")
@@ -187,8 +184,7 @@ async def test_only_the_revocable_leaves_of_current_hosts_are_extended():
             await server.backend.sign_leaf(host.signing("db").csr_der),
         ]
         assert [leaf.extension_s for leaf in leaves] == [14 * 86400] * 4
-        assert not (await host.token.ask(host.signing("stopped"))).extension_s  # the request of an older agent
-        request = replace(host.signing("web"), renews_early=True, server="s1")
+        request = replace(host.signing("web"), server="s1")
         for agent in ("*", "web-0123456789ab-k01234567"):
             assert not leaf_terms(host.store, "dc1", "web", request.said_by(Principal(agent=agent))).extends
 
@@ -662,23 +658,6 @@ async def test_the_error_for_another_project_advises_renaming_first():
         await claim(good, "a-b")
         with pytest.raises(PermissionDenied, match="belongs to the project a-b"):
             await claim(good, "a")
-
-
-async def test_labels_write_single_intentions_while_a_server_is_older():
-    async with two_hosts() as (_, _server, good, _evil):
-
-        async def apply(command):
-            if isinstance(command, LabelCallersSet):
-                raise TooNew("a server runs 0.6.0")
-            return await good.token.apply(command)
-
-        await good.claim("db")
-        await good.token.apply(IntentionUpsert(Intention("ops", "db")))
-        older = SimpleNamespace(apply=apply, read=good.token.read)
-        for callers in (("jobs", "web"), ("web",)):
-            state = await set_labels(older, LabelCallersSet(node="good", service="db", callers=callers, sites=()))
-            assert state["Warnings"] == []
-            assert {rule.source for rule in good.store.intentions.all()} == {"ops", *callers}
 
 
 async def test_the_leader_notes_only_an_address_at_which_the_host_responds():

@@ -16,7 +16,7 @@ from mesh.acl.logins import Identity, bound_user
 from mesh.errors import PermissionDenied, Refused
 from mesh.model.acl import AclAuthMethod, AclBindingRule, Invitation
 from mesh.model.command import COMMAND_CODEC, AclSet, FormatsBegin
-from mesh.model.formats import LEVEL, knows, level_of
+from mesh.model.formats import LEVEL
 from mesh.model.users import INVITED, User
 from mesh.state.fsm import Fsm
 from mesh.state.kept_credentials import keep_credentials
@@ -81,7 +81,6 @@ async def test_the_stored_invitation_neither_logs_in_nor_can_be_copied():
     (row,) = leader.table.select("token")
     assert [await leader.log_in(row.accessor), await leader.log_in(row.secret), row.roles] == [None, None, ()]
     assert as_edited(leader.table, replace(row, accessor="other")).invitation is None
-    assert knows(level_of(AclSet(row)), "User.public_key")
 
 
 async def test_a_restore_revives_no_invitation():

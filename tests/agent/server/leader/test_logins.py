@@ -14,7 +14,7 @@ from mesh.acl.logins import USER_TOKEN_S
 from mesh.errors import InvalidRequest, LimitExceeded, PermissionDenied, UnknownToken
 from mesh.model.acl import AclAuthMethod, AclBindingRule, AclMode, AclRole, ServiceIdentity
 from mesh.model.command import COMMAND_CODEC, AclModeSet, AclSet, FormatsBegin
-from mesh.model.formats import LEVEL, knows, level_of
+from mesh.model.formats import LEVEL
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
 from tests.support.credentials.issuers import ISSUER, NOW_S, answers, jwk, jwks, pem, segment, token
@@ -187,11 +187,6 @@ async def test_a_users_token_always_expires():
     leader.put(AclSet(AclBindingRule("r2", "corp", "user", "${value.who}")))
     made = await leader.login(fresh())
     assert (made.user.name, made.expires_at_s) == ("user:corp/ann", NOW_S + USER_TOKEN_S)
-
-
-@pytest.mark.parametrize("kind", ["user", "group", "role"])
-def test_a_rule_for_users_needs_servers_that_can_store_their_tokens(kind):
-    assert knows(level_of(AclSet(AclBindingRule("r2", "corp", kind, "x"))), "AclToken.user") is (kind != "role")
 
 
 async def test_a_users_logins_are_limited_in_size_number_and_rate(mock_clock, monkeypatch):

@@ -18,7 +18,7 @@ from mesh.acl.secrets import redact_secrets
 from mesh.errors import InvalidRequest, LimitExceeded, PermissionDenied, Refused
 from mesh.model.acl import AclAuthMethod, AclBindingRule, AclMode, ServiceIdentity
 from mesh.model.command import COMMAND_CODEC, AclModeSet, AclSet, FormatsBegin
-from mesh.model.formats import LEVEL, knows, level_of
+from mesh.model.formats import LEVEL
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
 from tests.support.agents.clusters import until
@@ -303,7 +303,6 @@ def test_an_invalid_config_is_rejected_by_name(provider, field):
         METHOD_TYPES["oidc"](provider.config(**field))
 
 
-def test_neither_readers_nor_older_servers_get_the_client_secret():
+def test_readers_do_not_get_the_client_secret():
     method = AclAuthMethod("sso", "oidc", config={"oidcClientSecret": "hunter2"})
     assert "hunter2" not in json.dumps(redact_secrets(method).config)
-    assert knows(level_of(AclSet(method)), "oidc auth methods")

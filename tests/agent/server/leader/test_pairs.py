@@ -12,9 +12,9 @@ from agent.server.leader.pairs import UPKEEP_S, PairKeeper
 from mesh.authz.edges import Edge, ObservedListener
 from mesh.errors import InvalidRequest, NoLeader, PermissionDenied
 from mesh.model.catalog import Node
-from mesh.model.command import COMMAND_CODEC, ConfigEntrySet, Deregister, PairsRecord, Register
+from mesh.model.command import COMMAND_CODEC, ConfigEntrySet, Deregister, Register
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
-from mesh.model.formats import LEVEL, level_of
+from mesh.model.formats import LEVEL
 from mesh.model.learning import periods_of
 from mesh.model.ownership import unedited_mark
 from mesh.model.pairs import DAY_S, Pair, Seen
@@ -63,7 +63,6 @@ async def test_a_pair_costs_one_write_a_day_wakes_nothing_and_is_in_snapshots():
     assert (leader.writes, leader.fsm.take_changes()) == (2, ())
     seen = snapshot.restore_store(leader.fsm.snapshot()(), written_at=7).pairs.rows[CALL]
     assert (seen.first_day, seen.last_day) == (100, 101)
-    assert level_of(PairsRecord(node="n1", calls=())) > 99  # that of 0.5.0
 
 
 async def test_a_node_reports_only_what_its_own_sidecars_can_have_seen():
@@ -124,13 +123,6 @@ async def test_each_period_ends_by_itself_and_leaves_the_defaults_unedited(autoj
     for scope, days in (("service:*", 1), ("mesh", 36)):
         with pytest.raises(InvalidRequest):
             await leader.learning.learn(LearnCall(scope=scope, duration_s=days * DAY_S))
-
-
-async def test_learning_waits_for_the_upgrade_of_all_servers():
-    leader = Leader()
-    leader.store.formats = 99
-    with pytest.raises(InvalidRequest, match="earlier release"):
-        await leader.learning.learn(LearnCall(scope="mesh", duration_s=60))
 
 
 def test_writing_a_period_directly_needs_the_permission_for_intentions():

@@ -10,7 +10,6 @@ from agent.cluster.state.follow import follow
 from agent.cluster.subscriptions import views
 from agent.common.rpc.connection import open_connection
 from agent.common.rpc.frames import FrameStream, Purpose, frame
-from agent.host.sidecars.scopes import supports_scopes
 from agent.server.raft import driver
 from agent.server.subscriptions import outbox
 from mesh.errors import PermissionDenied, UnknownToken
@@ -273,20 +272,3 @@ async def test_an_invalid_topic_is_rejected_and_an_invalid_request_ends_the_stre
             assert b"undecodable" in bytes(batch.events[0])
             await stream.send_all(frame(REQUESTS.encode(Request(1))))
             await until(lambda: server.cluster.rpc.counters["connections_malformed"])
-
-
-async def test_an_agent_uses_blocking_queries_while_an_older_server_is_alive(nursery):
-    async with world(expect=1) as cluster:
-        server, client = await cluster.start_server("s1"), await cluster.start_client("c1")
-        values = await followed(nursery, client, API)
-        tags = dict(server.cluster.gossip.local_member().tags)
-        server.cluster.gossip.set_tags({name: value for name, value in tags.items() if name != "ft_sub"})
-        await until(lambda: not server_of(cluster))
-        await server.write(instance(1))
-        await until(lambda: values[-1])
-        assert await supports_scopes(client.backend) is False
-        server.cluster.gossip.set_tags(tags)
-        await until(lambda: server_of(cluster))
-        assert await supports_scopes(client.backend)
-        await server.write(instance(2))
-        await until(lambda: len(values[-1]) == 2)
