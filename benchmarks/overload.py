@@ -4,7 +4,7 @@
     flaky      One hop with three retries. Each attempt takes 200 ms, and some fail.
     gunicorn   Eight threads that take 200 ms. Clients wait for 2 s, and the limit is 40 requests.
 
-"Mesh without" has neither `throttle_retries` nor a limit. Envoy has the same retry policy and Istio's default budget,
+"Mesh without" has no limit on concurrent requests. Envoy has the same retry policy and Istio's default budget,
 which is unlimited. Its chain has no state, so it gets only a few requests: the full load would saturate the machine.
 """
 
@@ -45,7 +45,7 @@ _ports = itertools.count(10_000)
 
 
 class DevAgent(InstalledAgent):
-    """An agent with the defaults of a new cluster."""
+    """An agent with `-dev`."""
 
     role = ("-dev", "-log-level=warn")
 
@@ -90,7 +90,7 @@ class Run:
 
     def _mesh(self, port: int, instances: list[int], limit: int) -> None:
         agent, name = self.agent, f"api-{port}"
-        proxy = {"config": {"max_inbound_requests": limit} if self.proxy == MESH else {"throttle_retries": False}}
+        proxy = {"config": {"max_inbound_requests": limit if self.proxy == MESH else 0}}
         for instance in instances:
             agent.register(name, instance, sidecar_port=next(_ports), proxy=proxy, version=str(instance))
         agent.register(f"web-{port}", next(_ports), sidecar_port=next(_ports), upstreams={name: port}, proxy=proxy)
@@ -238,6 +238,6 @@ def main(arguments=()):
             print_heading("Scenario", *options.proxies)
             for title, scenario, *values in ROWS:
                 if scenario.__name__ in options.scenarios:
-                    proxies = [proxy for proxy in options.proxies if proxy != HAPROXY or scenario is gunicorn]
+                    proxies = [proxy for proxy in options.proxies if proxy in (MESH, ENVOY) or scenario is gunicorn]
                     figures = {proxy: trio.run(_measure, proxy, agent, scenario, values) for proxy in proxies}
                     print_row(title, *(figures.get(proxy, "-") for proxy in options.proxies))

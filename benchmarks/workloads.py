@@ -49,7 +49,6 @@ class Bench:
         stack.callback(self.broker.kill)
         self.broker.start()
         settings = {"netns_broker": str(self.broker.path), "default_intention_policy": "deny"}
-        settings |= {"connect": {"initial_protocol": "auto"}}
         self.agent = InstalledAgent("bench", self.folder, *flags, settings=settings)
         self.agent.address = host.address
         stack.enter_context(self.agent.serving())

@@ -3,7 +3,7 @@
 A ClientHello is not authenticated: any client can send any server name or protocol.
 """
 
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 HELLO_BYTES_MAX: Final = 16 * 1024  # of the message; one with a post-quantum key share has about 2 KiB
 WIRE_BYTES_MAX: Final = 2 * HELLO_BYTES_MAX  # with the headers of its records
@@ -20,8 +20,6 @@ _ALPN: Final = 16  # RFC 7301 section 3.1
 _HOST_NAME: Final = b"\x00"
 _NAME_BYTES_MAX: Final = 255
 
-_Class = TypeVar("_Class")
-
 
 class InvalidClientHello(ValueError):
     """An error raised for bytes that do not start with a valid ClientHello within the size limits."""
@@ -35,12 +33,6 @@ class ClientHello(NamedTuple):
     groups: tuple[int, ...] = ()  # for the key exchange, preferred first
 
 
-def _subclassable(cls: _Class) -> _Class:
-    """Keep a released class open to subclasses: mypyc compiles only the methods of a decorated class."""
-    return cls
-
-
-@_subclassable
 class ClientHelloParser:
     """A parser for the first bytes of one connection. The result does not depend on how the bytes are split."""
 

@@ -37,22 +37,9 @@ After a `ListConnections`, it sends one `CallsAdmitted()` if a call has begun th
 `ListConnections`, `CloseConnections`, their replies and `CallsAdmitted` are permanent (`mesh.proxy.open_connections`).
 An agent of any later release uses them to enforce its rules on a replaced worker.
 
-`Pong.protocol` is the worker's protocol version, which determines the requests that an agent sends. Fields are only
-ever added, with defaults. A message is never sent to a peer that does not know it. The versions added:
-
-1. Configure, Ping, Stats, Drain
-2. Adopt, Handover, and Drain's `idle_s` and `outbound_s`
-3. Observed
-4. Describe, Tap, EndTap
-5. Reconfigure
-6. Count
-7. Usage, Demand, ProbeHosts, `on_demand` listeners, and gateways with the `edits` of Reconfigure
-8. FindOutdated, the mesh's TLS versions and cipher suites, external authorization, and protocol detection
-9. Ask, Answer, targets without an idle timeout, and a gateway's limit per client that follows the worker's capacity
-10. ListPairs, Load, and rules for learning
-11. The `host_secret` of Ping and Pong, and endpoints that are dialed on loopback
-12. ReportHold, and one-way ports
-13. ListConnections, CloseConnections, CallsAdmitted
+`Pong.protocol` is the worker's level (`mesh.agent_levels`). An agent configures only the workers of its own build, so
+the configuration's format may change freely. The other messages also pass between two releases, and only gain fields
+with defaults.
 """
 
 import struct
@@ -98,19 +85,7 @@ class Reconfigure(msgspec.Struct, frozen=True, tag=True):
     change: ConfigChange
 
 
-class _PingOptions(msgspec.Struct, frozen=True, kw_only=True):
-    answers: bool = False  # the agent accepts `Ask` on this connection
-    reports_load: bool = False  # the agent accepts `Load` on this connection
-    reconnects: bool = False  # the worker asks its HTTP clients to reconnect, which moves them to other workers
-    keeps_replaced: bool = False  # the agent enforces denies on replaced workers; read in a connection's first request
-    host_secret: bytes = b""  # see `agent.dataplane.tls.host_certificates`
-
-    def __repr__(self) -> str:
-        """Omit the secret."""
-        return f"{type(self).__name__}()"
-
-
-class Ping(_PingOptions, frozen=True, tag=True):
+class Ping(msgspec.Struct, frozen=True, tag=True):
     """A request for the worker's status.
 
     `clock_ahead_s` is how far the clock that dates certificates is ahead of this host's clock, or None for no update.
@@ -119,6 +94,11 @@ class Ping(_PingOptions, frozen=True, tag=True):
 
     clock_ahead_s: float | None = None
     ticket_secret: bytes = b""
+    answers: bool = False  # the agent accepts `Ask` on this connection
+    reports_load: bool = False  # the agent accepts `Load` on this connection
+    reconnects: bool = False  # the worker asks its HTTP clients to reconnect, which moves them to other workers
+    keeps_replaced: bool = False  # a retained worker of `PREVIOUS` drains unless a connection's first request has it
+    host_secret: bytes = b""  # see `agent.dataplane.tls.host_certificates`
 
     def __repr__(self) -> str:
         """Omit the secrets."""
@@ -129,11 +109,7 @@ class Stats(msgspec.Struct, frozen=True, tag=True):
     """A request for the worker's metrics."""
 
 
-class _DrainOptions(msgspec.Struct, frozen=True, kw_only=True):
-    reason: str = ""  # which a retained worker reports from then on
-
-
-class Drain(_DrainOptions, frozen=True, tag=True):
+class Drain(msgspec.Struct, frozen=True, tag=True):
     """A request to stop accepting, and to exit after the last exchange or after `deadline_s`.
 
     Idle connections stay open for `idle_s`, and a request on one gets `connection: close`. Closing them immediately
@@ -144,12 +120,13 @@ class Drain(_DrainOptions, frozen=True, tag=True):
     deadline_s: float = 10.0
     idle_s: float = 0.0
     outbound_s: float = 0.0
+    reason: str = ""  # which a retained worker reports from then on
 
 
 class Retain(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A request to stop accepting, and to keep the open connections. Each later agent repeats it.
 
-    `idle_s` is as in `Drain`. Only a worker that reports `Pong.build` knows this request.
+    `idle_s` is as in `Drain`.
     """
 
     agent_code: str
@@ -191,7 +168,7 @@ class Count(msgspec.Struct, frozen=True, tag=True):
 class Describe(msgspec.Struct, frozen=True, tag=True):
     """A request for the state of the sidecars with this service name or proxy ID, or of all if it is empty.
 
-    `towards` restricts the reply to calls to that service. Older workers ignore it.
+    `towards` restricts the reply to calls to that service.
     """
 
     service: str = ""
@@ -215,17 +192,14 @@ class Usage(msgspec.Struct, frozen=True, tag=True):
     """A request for the services that transparent sidecars use. It also subscribes the connection to `Demand`."""
 
 
-class _ProbeOptions(msgspec.Struct, frozen=True, kw_only=True):
-    nodes: tuple[str, ...] = ()
-
-
-class ProbeHosts(_ProbeOptions, frozen=True, tag=True):
+class ProbeHosts(msgspec.Struct, frozen=True, tag=True):
     """A request to probe all connections to and from these IP addresses, whose agents gossip has declared failed.
 
     The endpoints on the `nodes` of those agents are probed too. A pod in node mode does not have its agent's address.
     """
 
     addresses: tuple[str, ...]
+    nodes: tuple[str, ...] = ()
 
 
 class FindOutdated(msgspec.Struct, frozen=True, tag=True):
@@ -263,13 +237,7 @@ class Nack(msgspec.Struct, frozen=True, tag=True):
     error: str
 
 
-class _PongOptions(msgspec.Struct, frozen=True, kw_only=True):
-    build: Build | None = None  # since 0.9.0, like the next two
-    retention: RetentionStatus | None = None
-    connections: int = 0
-
-
-class Pong(_PongOptions, frozen=True, tag=True):
+class Pong(msgspec.Struct, frozen=True, tag=True):
     """The worker's status. `config_version` is -1 before the first configuration."""
 
     pid: int
@@ -282,6 +250,9 @@ class Pong(_PongOptions, frozen=True, tag=True):
     sandbox_gaps: str = ""  # what the kernel cannot deny the worker, and why
     has_lost_helper: bool = False  # it can no longer resolve names or open files
     host_secret: bytes = b""  # the oldest that it has received
+    build: Build | None = None
+    retention: RetentionStatus | None = None
+    connections: int = 0
 
     def __repr__(self) -> str:
         """Omit the secret."""

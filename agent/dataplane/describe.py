@@ -262,8 +262,6 @@ def _policies(config: TargetConfig) -> Iterator[str]:
         yield "retry throttling"
     if config.inbound_requests_max:
         yield f"request limit {config.inbound_requests_max}"
-    if config.subset:
-        yield "subset " + ",".join(f"{key}={value}" for key, value in config.subset)
     if config.tls is not None:
         yield "TLS origination" + (", unverified" if config.tls.verification == "none" else "")
     elif config.plain:

@@ -2,7 +2,7 @@
 
 A worker receives its configuration on the control socket (`control`), and keeps serving it when its agent exits. With
 `--exit-with-agent` it drains and exits instead. With several control sockets, it forks one worker for each.
-With `--confine`, each enters its sandbox before it reads any input. Only agents since 0.6.0 can serve such a worker.
+With `--confine`, each enters its sandbox before it reads any input.
 It gets its listening sockets from the agent, and opens its own only with `--may-listen`, as in benchmarks.
 """
 
@@ -38,7 +38,6 @@ from agent.dataplane.control import (
     ListConnections,
     Ping,
     Reply,
-    Request,
     Stats,
     Usage,
     UsageReply,
@@ -308,14 +307,13 @@ class Worker:
             self._requests.disconnect()
             self._grace.deadline = trio.current_time() + AGENT_GRACE_S
 
-    def _take_over(self, scope: trio.CancelScope, request: Request) -> None:
-        """Make this the current agent's connection. It takes a valid request, so that a mere probe replaces nobody."""
+    def _take_over(self, scope: trio.CancelScope) -> None:
+        """Make this the current agent's connection. Call this for a valid request, so that a probe replaces nobody."""
         if self._current is not scope:
             if self._current is not None:
                 self._current.cancel()
             self._current = scope
             self._grace.deadline = float("inf")
-            self._retainer.meet_agent(is_enforcing=isinstance(request, Ping) and request.keeps_replaced)
 
     async def _serve_requests(self, stream: trio.SocketStream, scope: trio.CancelScope) -> None:
         frames = DescriptorStream(stream)
@@ -323,7 +321,7 @@ class Worker:
         try:
             while (data := await reader.read()) is not None:
                 request = REQUESTS.decode(data)
-                self._take_over(scope, request)
+                self._take_over(scope)
                 sockets: tuple[socket.socket, ...] = ()
                 match request:
                     case Adopt(keys=keys):
@@ -420,7 +418,7 @@ def main(arguments: list[str]) -> int:
         return 1
     control, forked = fork_workers(controls, lifelines)
     if helper is None:
-        code += "-unconfined"  # so that an upgraded agent replaces the workers that its predecessor started
+        code += "-unconfined"  # so that an agent that confines its workers replaces this one
     logging.basicConfig(level=logging.INFO, handlers=worker_handlers(TextFormatter()))
     logging.getLogger("httpx").setLevel(logging.WARNING)  # it logs every batch of telemetry
     raise_descriptor_limit()

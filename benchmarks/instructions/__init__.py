@@ -2,9 +2,9 @@
 
     client -> outbound sidecar -> mTLS -> inbound sidecar -> application
 
-One worker has both sidecars, with a new cluster's defaults and access logs. The realistic request and the gRPC call
+One worker has both sidecars, with the default settings and access logs. The realistic request and the gRPC call
 have the services, rules, traffic and tracing of `realistic`, but reach the sidecar at an upstream's port. A TCP
-connection echoes 64 bytes and closes, and the sidecars reuse their mTLS connection if the release can.
+connection echoes 64 bytes and closes, and the sidecars reuse their mTLS connection.
 
 The counts do not depend on the machine's load. Calls run one at a time, and the worker takes turns with its peers, so
 it always finds the same events. Its clock is simulated, and its random numbers and hash seed are fixed. Counting starts

@@ -55,7 +55,7 @@ def report(results: dict[str, list[Profile]], release: str, functions: int) -> i
 
 def main() -> int:
     parser = argparse.ArgumentParser(".ci/run instructions", description=instructions.__doc__.splitlines()[0])
-    text = "0.5.0's or any later one; by default the last release"
+    text = "the commit to compare with; by default the last release"
     parser.add_argument("--release", type=_commit, default=RELEASES[-1], metavar="COMMIT", help=text)
     parser.add_argument("--only", nargs="+", choices=CASES, default=CASES, metavar="CASE", help=", ".join(CASES))
     parser.add_argument("--functions", type=int, default=10, help="how many of those that grew most are listed")

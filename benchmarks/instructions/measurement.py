@@ -52,7 +52,7 @@ def measure(case: Case, installation: Path, *, istio_metrics: bool = False) -> P
                 "OTEL_TRACES_SAMPLER_ARG": "1e-9",  # see TRACED_EVERY
                 "OTEL_METRICS_EXPORTER": "none",
             }
-        settings = {"connect": {"initial_protocol": "auto"}, "proxy_workers": 1}
+        settings = {"connect": {"initial_protocol": "auto"}, "proxy_workers": 1}  # `PREVIOUS` needs the first
         agent = InstalledAgent("host", Path(name), environment=environment, settings=settings)
         agent.program = f"{name}/recording-agent"
         Path(agent.program).write_text(f"#!{installation.absolute()}/bin/python{_RECORDING_AGENT}")
@@ -97,8 +97,7 @@ def _render(agent: InstalledAgent, case: Case, access_log: Path) -> dict[str, ob
     for service in services:
         wait_until(lambda path=f"/v1/health/connect/{service}?passing": json.loads(agent.get(path) or "[]"))
     agent.register("web", APPLICATION_PORT, sidecar_port=FIRST_SIDECAR_PORT - 1, upstreams={AUTHORITY: TWO_HOPS})
-    if agent.request("GET", "/v1/mesh/propagation?timeout=1s")[0] != 404:  # 0.5.0 has no such route
-        agent.wait_for_proxies()
+    agent.wait_for_proxies()
     path = agent.log.with_name("config")
     wait_until(lambda: path.exists() and len(msgspec.msgpack.decode(path.read_bytes())["sidecars"]) > len(services))
     config = msgspec.msgpack.decode(path.read_bytes())

@@ -38,8 +38,8 @@ def enable(host: Machine) -> None:
     settings = json.dumps({"netns_broker": str(BROKER_SOCKET)})
     host.require(
         f"echo {shlex.quote(settings)} >{SETTINGS_FILE}\n"
-        f"mkdir {RUN_DIR} bin && ln -s /bin/true bin/systemctl\n"  # older releases call it
-        "PATH=$PWD/bin:$PATH setsid --fork mesh workloads run >workloads.log 2>&1\n"
+        f"mkdir {RUN_DIR}\n"
+        "setsid --fork mesh workloads run >workloads.log 2>&1\n"
         f"until [ -S {BROKER_SOCKET} ]; do sleep 0.1; done"
     )
 

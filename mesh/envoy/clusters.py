@@ -15,7 +15,6 @@ from mesh.envoy.tls import is_usable, mesh_upstream, originated_upstream
 from mesh.model.destinations import split_label
 from mesh.model.last_resort import OUT_OF_SERVICE
 from mesh.nftables import FOREIGN_PRIORITY
-from mesh.proxy.balancing import select
 from mesh.proxy.external_match import is_ip_address
 from mesh.proxy.keep_alive import LOCAL_ASSUMED_S
 from mesh.proxy.liveness import keepalive_of
@@ -224,7 +223,7 @@ def assignment_inputs(
     target: TargetConfig, endpoints: Sequence[EndpointConfig], locality: str
 ) -> tuple[Sequence[EndpointConfig], LoadBalancing, str, str | None, bool]:
     """Return the arguments of `load_assignment` after the name."""
-    chosen, policy = select(endpoints, target.subset), target.load_balancing
+    chosen, policy = tuple(endpoints), target.load_balancing
     ejects_by_default = target.avoids_unhealthy and target.outlier is None
     if policy.panic_threshold:  # Envoy's panic mode uses every endpoint that it knows, even a DRAINING one
         chosen = tuple(endpoint for endpoint in chosen if endpoint.rank not in OUT_OF_SERVICE)

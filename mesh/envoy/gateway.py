@@ -188,7 +188,7 @@ class _Chains:
 def _by_server_name(target: TargetConfig) -> Mapping[str, TargetConfig]:
     """Return a mesh gateway's target under each of its names, and each named instance as a target of its own."""
     instances = {
-        one.server_name: replace(target, endpoints=(one.with_rank("healthy"),))
+        one.server_name: replace(target, endpoints=(replace(one, rank="healthy"),))
         for one in target.endpoints
         if one.server_name
     }

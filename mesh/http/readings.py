@@ -13,17 +13,13 @@ from mesh.errors import ProtocolError
 from mesh.http.head import RequestHead
 from mesh.http.path import normalize_path
 
-Readings = Literal["external", "unescaped", "strict"]
-"""The readings that a listener checks: `%2F` as a slash for a gateway's clients, that for all callers, or all."""
+Readings = Literal["external", "unescaped", "strict"]  # has no effect
 
-EXTERNAL: Final = "x-envoy-external-address"  # a gateway sets it
 ESCAPED_SLASH: Final = "%2F|%5C"
 AMBIGUOUS: Final = f"{ESCAPED_SLASH}|;|//"
-# No client needs `..` beside an escape, so such a path has all its readings on every listener.
+# A `..` segment that only a reading reveals.
 HIDDEN_TRAVERSAL: Final = rf"(?:/|{ESCAPED_SLASH})\.\.(?:$|[/;]|%3B|{ESCAPED_SLASH})"
 
-_EXTERNAL: Final = EXTERNAL.encode()
-_HIDDEN_TRAVERSAL: Final = re.compile(HIDDEN_TRAVERSAL.encode())
 _PARAMETERS: Final = re.compile(rb";[^/]*")
 _SLASHES: Final = re.compile(rb"/{2,}")
 _NONE: Final[tuple[RequestHead, ...]] = ()
@@ -53,8 +49,7 @@ def _resolved(path: bytes) -> bytes:
         return posixpath.normpath(path)  # which stops at the root
 
 
-_OF_ESCAPES: Final[tuple[_Step, ...]] = (_unescaped, merged, _resolved)
-_ALL: Final[tuple[_Step, ...]] = (_without_parameters, _unescaped, _without_parameters, merged, _resolved)
+_STEPS: Final[tuple[_Step, ...]] = (_without_parameters, _unescaped, _without_parameters, merged, _resolved)
 
 
 def with_path(head: RequestHead, path: bytes) -> RequestHead:
@@ -64,18 +59,12 @@ def with_path(head: RequestHead, path: bytes) -> RequestHead:
     return other
 
 
-def other_readings(head: RequestHead, readings: Readings) -> tuple[RequestHead, ...]:
+def other_readings(head: RequestHead, readings: Readings = "strict") -> tuple[RequestHead, ...]:
     """Return a request with each other reading of its path. An application may take or skip each step."""
-    path, is_strict = head.path, readings == "strict"
-    if b"%" not in path and not (is_strict and (b";" in path or b"//" in path)):
-        return _NONE
-    if is_strict or (b".." in path and _HIDDEN_TRAVERSAL.search(path) is not None):
-        steps = _ALL
-    elif (b"%2F" in path or b"%5C" in path) and (readings == "unescaped" or head.header(_EXTERNAL) is not None):
-        steps = _OF_ESCAPES
-    else:
+    path = head.path
+    if b"%" not in path and b";" not in path and b"//" not in path:
         return _NONE
     found = [path]
-    for step in steps:
+    for step in _STEPS:
         found = list(dict.fromkeys(found + [step(one) for one in found]))
     return tuple([with_path(head, one) for one in found[1:]])

@@ -21,7 +21,6 @@ _VERBATIM_LINE: Final = re.compile(TOKEN + rb" [!\"$-~\x80-\xff]++ HTTP/1\.1")
 _AUTHORITY = re.compile(rb"[A-Za-z0-9._~!$&'()*+,;=%:\[\]-]*")
 
 LINES_KEPT_MAX: Final = 2000  # the size limit of each cache of validated lines, which callers control
-NAMES_KEPT_MAX: Final = LINES_KEPT_MAX  # the name in the first release
 LINE_BYTES_MAX: Final = 128  # the longest line to cache
 # The codec writes these headers from the head's other fields. Host and Expect are ordinary headers in a response.
 _FRAMING: Final = {"request": HOP_BY_HOP | {b"host", b"expect"}, "response": HOP_BY_HOP}

@@ -211,7 +211,7 @@ class ClientMultiplexer(Receiver):
     def half_close(self, stream: Stream) -> None:
         """Report on an opaque stream that its caller has half-closed. END_STREAM only marks the end of the request.
 
-        The signal is a PRIORITY frame, which 0.4.0 ignores. It would count frames of a new type as a flood.
+        The signal is a PRIORITY frame, which any receiver may ignore. Frames of a new type could count as a flood.
         """
         if stream.number in self.streams:
             self.send_control(frame_head(5, PRIORITY, 0, stream.number) + bytes(5))

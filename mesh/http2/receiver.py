@@ -141,11 +141,6 @@ class Receiver(Sender, ABC):
         self._unacknowledged += 1
         self.send_control(frames.settings_frame(settings))
 
-    @property
-    def tiresome(self) -> bool:
-        """The name of `rapid_reset_detected` in 0.2.0."""
-        return self.rapid_reset_detected
-
     @abstractmethod
     def _opens(self, number: int) -> Stream | None:
         """Handle HEADERS on a new stream. Return the stream, or None if it is refused."""

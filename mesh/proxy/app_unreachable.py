@@ -5,7 +5,7 @@ this header too. The header then names an identity that the next sidecar did not
 
 The plain marker means that no attempt delivered the request. If the application closed a connection that carried the
 request, and then accepted no other, the request may have crashed it. The marker then ends with `LOST`, and the caller
-may only use the request's one resend. Envoy and older sidecars take that form for another identity.
+may only use the request's one resend. Envoy takes that form for another identity.
 
 For TCP, two sidecars agree on `port_selection.relay_protocol`. The destination's first byte is then a status. The
 caller does not wait for it, which would cost a round trip, but retains what it sends until the status arrives. Only
@@ -13,10 +13,10 @@ a rejection lets it send those bytes elsewhere: a connection that ends without a
 
 An application with a full listen queue is busy. Only the caller knows whether the call can move, so the destination
 returns it after the default connect timeout, with `BUSY` or `RELAY_BUSY`. The caller then tries another instance, or
-the same one again. Older sidecars ignore the addition. A call that its caller cannot repeat waits at the destination.
+the same one again. A call that its caller cannot repeat waits at the destination.
 
 A sidecar at its limit of concurrent requests ends the marker with `FULL`. The caller moves the request once, and does
-not eject the instance, because the others are probably as busy. Older sidecars see an ordinary 503.
+not eject the instance, because the others are probably as busy.
 """
 
 from typing import Final

@@ -644,27 +644,6 @@ class RetryAttempts:
             exchange.hedged = False
             exchange.pause(pause_s, exchange.acquire)
 
-    # ---- the methods of 0.3.0, which had one set for each kind of attempt
-
-    @property
-    def racing(self) -> bool:
-        return bool(self._hedges)
-
-    def after_failure(self, kind: FailureKind) -> bool:
-        exchange = self._exchange
-        return self.replaces(exchange, kind, None, wanted=exchange.rules.after_failure(kind), reusable=False)
-
-    def hedge(self) -> None:
-        self.hedge_timed_out(self._exchange)
-
-    def hedge_answered(
-        self, hedged_try: UpstreamAttempt, head: ResponseHead, body: bytes, *, ended: bool, trailers: Headers
-    ) -> None:
-        hedged_try.offer(head, body, ended=ended, trailers=trailers)
-
-    def hedge_failed(self, hedged_try: UpstreamAttempt, kind: FailureKind, reply: Reply) -> None:
-        hedged_try.end_with(kind, reply)
-
 
 class HedgedAttempt(UpstreamAttempt):
     """An attempt that runs alongside the request's own. The request must be complete and fully buffered."""

@@ -9,7 +9,7 @@ The server treats all later requests on that connection as the same user, so it 
 | Otherwise, with NTLM, which takes two requests | Not at all |
 
 A sidecar offers a `binding_protocol` in the handshake of a bound connection, so the next sidecar knows that it belongs
-to one client. Unlike a header, an older proxy cannot forward that offer from its clients. Streams are safe because
+to one client. Unlike a header, that offer cannot come from the clients of another proxy. Streams are safe because
 HTTP/2 has no connection-based authentication, and the next sidecar treats their connection as shared.
 """
 
@@ -31,7 +31,7 @@ SEVERAL_REQUESTS: Final = r"(?:(?i:ntlm|credssp)\b|(?i:negotiate|nego2)\b.*(?:Tl
 # Not a 5xx, which would let any client cause retries and ejections.
 NEEDS_OWN_CONNECTION: Final = Reply(
     403,
-    b"NTLM needs a connection that belongs to one client, which HTTP/2, Envoy and sidecars before 0.5.0 do not "
+    b"NTLM needs a connection that belongs to one client, which HTTP/2, Envoy and some peers' sidecars do not "
     b"provide: use Kerberos, or set the service's protocol to tcp",
     "",
     (),

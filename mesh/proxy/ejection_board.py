@@ -56,5 +56,5 @@ class EjectionBoard:
     def read(self, notice: int) -> tuple[EjectionCause | None, float]:
         """Return a notice's cause, and the seconds that are left of its penalty."""
         code = (notice >> _TIME_BITS) % (1 << _CAUSE_BITS)
-        cause = COMPARED_CAUSES[code - 1] if 0 < code <= len(COMPARED_CAUSES) else None  # 3 is 0.5.0's `slow`
+        cause = COMPARED_CAUSES[code - 1] if code else None
         return cause, notice % (1 << _TIME_BITS) / _TICKS - self._clock()

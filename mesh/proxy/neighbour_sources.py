@@ -5,7 +5,7 @@ sidecar therefore puts its container's address in the SNI. That counts only if a
 has the address. `mesh.source_ip` then applies it.
 
 A workload that preserves the source IP also has entries with the keys OTHER_FAMILY and `local_key`, whose values are
-addresses. Earlier workers ignore them.
+addresses.
 """
 
 import re

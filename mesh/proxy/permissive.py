@@ -10,7 +10,7 @@ def is_mesh_tls(server_name: str, *, service: str, trust_domain: str, is_redirec
 
     `is_redirected` is True if the client connected to the application's port, and not to the sidecar's public port.
     """
-    if server_name.endswith(f".internal.{trust_domain.lower()}"):  # sent by sidecars of every release, and by Envoy
+    if server_name.endswith(f".internal.{trust_domain.lower()}"):  # sent by every sidecar, also by Envoy
         return True
     if is_redirected:
         return False

@@ -1,7 +1,7 @@
 """Selection of a service's port in the mTLS handshake between two sidecars.
 
 The caller offers the ALPN protocol `consul~<port>`, as Consul's sidecars do, and the callee confirms the port by
-selecting that protocol. A callee that lacks the port, or is of an older release, selects nothing, and the caller closes
+selecting that protocol. A callee that lacks the port, or cannot select ports, selects nothing, and the caller closes
 the connection before it sends a byte. A caller that offers no port reaches the default port.
 
 A handshake selects only one protocol, so `h2~<port>` stands for the port together with HTTP/2. Likewise `h1~<port>`

@@ -11,7 +11,6 @@ deadline for its TCP connections, WebSockets and streams. Retention ends with an
 | If it lacks a security fix | The agent |
 | After 30 days | The worker (`Retention`), so that this needs no agent |
 | If its files or its control socket are gone | The worker |
-| Under an agent that cannot enforce denies on it, as after a rollback to 0.8.0 | The worker |
 
 The worker stores the history, because it outlives its agents. `Build` and `RetentionStatus` pass between any two
 releases, so their fields can only be extended.
@@ -74,10 +73,8 @@ class Retention:
         self._upgrades += agent_code != self._agent_code
         self._agent_code = agent_code
 
-    def own_drain_reason(self, now: float, *, has_files: bool, is_reachable: bool, is_enforced: bool) -> str:
-        """Return why the worker must drain without a request, or "". `is_enforced` describes its latest agent."""
-        if not is_enforced:
-            return "its agent is older than 0.9.0, and cannot enforce denies on it"
+    def own_drain_reason(self, now: float, *, has_files: bool, is_reachable: bool) -> str:
+        """Return why the worker must drain without a request, or ""."""
         if not is_reachable:
             return "its control socket was removed, so no agent can enforce denies on it"
         if not has_files:

@@ -83,7 +83,7 @@ _PER_TRY_TIMEOUT = b"x-envoy-upstream-rq-per-try-timeout-ms"
 _HEDGE = b"x-envoy-hedge-on-per-try-timeout"
 _RULE_OVERRIDES = (_RETRY_ON, _RETRY_GRPC_ON, _MAX_RETRIES, _STATUS_CODES, _HEADER_NAMES, _PER_TRY_TIMEOUT, _HEDGE)
 OVERRIDE_HEADERS: Final = frozenset((*_RULE_OVERRIDES, _REQUEST_TIMEOUT))
-# Marks a request that a caller has resent. Envoy and all releases remove this header before the application.
+# Marks a request that a caller has resent. Envoy and workers remove this header before the application.
 NO_RESEND: Final = (_MAX_RETRIES, b"0")
 
 # The default policy: retry immediately on another endpoint, but only if no server can have processed the request.

@@ -64,16 +64,16 @@ EXPOSED_ENDPOINT = "local"  # the ID of the application in the target of an expo
 class EndpointConfig(msgspec.Struct, frozen=True):
     """One address of a target. `id` (node/service ID) is unique within the target and stable across updates.
 
-    Its rank (`mesh.model.last_resort`) decides when it gets calls. Set that with `with_rank`, and read it from `rank`.
-    `locality` is `region/zone/subzone` or a prefix of it. Subsets select by `metadata`. Endpoints of priority N are
-    used when those of N-1 are not healthy enough.
+    Its rank (`mesh.model.last_resort`) decides when it gets calls.
+    `locality` is `region/zone/subzone` or a prefix of it. Endpoints of priority N are used when those of N-1 are not
+    healthy enough.
     """
 
     id: str
     address: str
     port: int
     weight: int = 1
-    healthy: bool = True
+    rank: Rank = "healthy"
     priority: int = 0
     locality: str = ""
     metadata: tuple[tuple[str, str], ...] = ()
@@ -82,25 +82,25 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     imported: str = ""  # the label of its service, such as `api@dc2`, if that is in another cluster
     # The addresses that a host name must not resolve to; "" stands for this host.
     denied: tuple[str, ...] = ()
-    doubtful: bool = False  # not healthy, but next in the order of `mesh.proxy.failover`
     is_on_host: bool = False  # workers dial it on loopback; see `mesh.proxyconfig.own_host`
     is_stopping: bool = False  # or restarting, so its sidecar may hold calls
     handshake: str = ""  # or `delayed` or `refused` meanwhile; read by the agent
     tags: tuple[str, ...] = ()  # only those that name its workload or version
     envoy_rules: str = ""  # see `mesh.model.owners.ENVOY_RULES_KEY`
     denies_caller: bool = False  # known only of an Envoy
-    rendered_rank: Rank = "healthy"
 
     @property
-    def rank(self) -> Rank:
-        """The endpoint's rank. Older agents and other renderers set only `healthy` and `doubtful`."""
-        if self.healthy == (self.rendered_rank in IN_USE):
-            return self.rendered_rank
-        return "healthy" if self.healthy else "doubtful" if self.doubtful else "failing"
+    def healthy(self) -> bool:
+        """True if its rank lets it get calls."""
+        return self.rank in IN_USE
+
+    @property
+    def doubtful(self) -> bool:
+        """True if it is not healthy, but next in the order of `mesh.proxy.failover`."""
+        return self.rank in STANDBYS
 
     def with_rank(self, rank: Rank) -> "EndpointConfig":
-        """Return the endpoint with a rank, and with the fields that older workers read in its place."""
-        return msgspec.structs.replace(self, rendered_rank=rank, healthy=rank in IN_USE, doubtful=rank in STANDBYS)
+        return msgspec.structs.replace(self, rank=rank)
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):
@@ -172,9 +172,6 @@ class TargetConfig(msgspec.Struct, frozen=True):
     A server is accepted only if its SPIFFE ID is in `expected_spiffe_ids`. `plain` disables mTLS, for a destination
     outside the mesh or a callee that is being migrated. A plain target with `tls` originates TLS.
 
-    `subset` restricts the endpoints to those whose metadata has all of its pairs. Agents leave it empty and send only
-    the subset's endpoints. It remains for other renderers, which have had it since the first release.
-
     `outlier` and `probation` are disabled by None. `retry` applies to routes without their own policy. With None, only
     safe retries are made (mesh/proxy/retry.py).
     """
@@ -189,7 +186,6 @@ class TargetConfig(msgspec.Struct, frozen=True):
     request_timeout_s: float = REQUEST_TIMEOUT_S
     limits: LimitsConfig = LimitsConfig()
     load_balancing: LoadBalancing = LoadBalancing()
-    subset: tuple[tuple[str, str], ...] = ()
     outlier: OutlierDetection | None = None
     probation: Probation | None = None
     retry: RetryPolicy | None = None
@@ -204,6 +200,7 @@ class TargetConfig(msgspec.Struct, frozen=True):
     tls: OriginatedTls | None = None
     dynamic: DynamicHosts | None = None
     spans_clusters: bool = False  # some endpoints are remote, so failed connections fail over (mesh/proxy/failover.py)
+    reaches_peer: bool = False  # some endpoints are in a peer's cluster, whose sidecars are unknown
     server_names: tuple[str, ...] = ()  # see `SniRouting`
     local_only: bool = False  # see `SniRouting`
     imported: str = ""  # the label of its own service, if that is in another cluster
@@ -339,9 +336,8 @@ class OutboundListener(msgspec.Struct, frozen=True):
     host. Connections to the names and addresses in `denied`, each at its port, are closed in either case.
 
     `service` is the mesh service that a `virtual` listener stands for. With `on_demand`, that service is not loaded:
-    the target has no endpoints, and connections wait while the worker asks its agent. Older workers close them. They
-    also wait if only the worker's directory has their address, unless that service is in the transparent listener's
-    `out_of_scope`.
+    the target has no endpoints, and connections wait while the worker asks its agent. They also wait if only the
+    worker's directory has their address, unless that service is in the transparent listener's `out_of_scope`.
     """
 
     bind_address: str
@@ -567,8 +563,6 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     # The limits of headers under the protocol `auto`, whose defaults are higher. 0: as for other protocols.
     verbatim_head_bytes_max: int = 0
     verbatim_response_head_bytes_max: int = 0
-    # No sidecar that it calls is of 0.4; see `mesh.proxy.unusual_requests`.
-    peers_are_verbatim: bool = False
     strict_paths: bool = False
     # Its inbound listener and its mTLS connections are not in `network_namespace`, which other hosts cannot reach.
     mtls_on_host: bool = False
@@ -580,7 +574,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     egress_ports: tuple[int, ...] = ()  # the only ones that are redirected; empty for all
     listed_hosts: tuple[tuple[str, int], ...] = ()  # of ServiceEntries, while only observing
     in_process_calls: bool = True
-    scale_workers: bool = False  # read by the agent
+    scale_workers: bool = True  # read by the agent
     # The source of callers that dial it as `is_on_host`.
     host_address: str = msgspec.field(default="", name="host")
     hold: HoldConfig | None = None  # while its container or unit restarts
@@ -588,7 +582,6 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     istio_metrics: Reporter | None = None
     exports: tuple[tuple[Collector, TargetConfig], ...] = ()  # at most one of them for traces
     generates_trace_ids: bool | None = None
-    otel_conventions: bool = False
     routed_ports: RoutedPorts = UNROUTED  # of a container or unit; read by the agent
     otlp_name: str = ""  # replaces `service` in spans and logs
     former_captured: tuple[tuple[str, int, float], ...] = ()  # see `with_former_captured`

@@ -1,10 +1,10 @@
 """How a gateway distinguishes the errors of a backend's sidecar from those of its application.
 
 A sidecar marks every error response to a gateway with its SPIFFE ID and the error's source. It first removes any marker
-that its application has sent. The header is that of `mesh.proxy.app_unreachable`, because the gateways of all releases
-remove it, also on Envoy, and take these values for another identity.
+that its application has sent. The header is that of `mesh.proxy.app_unreachable`, because every gateway removes it.
+Envoy takes these values for another identity.
 
-Envoy and sidecars before 0.7.0 do not name the source, so an unmarked response is recognized by its text.
+Envoy and some peers' sidecars do not name the source, so an unmarked response is recognized by its text.
 """
 
 from typing import Final
@@ -22,7 +22,7 @@ RESET: Final = "reset"  # it closed the connection without a response
 PROTOCOL: Final = "protocol"  # its response was invalid
 SIDECAR: Final = "sidecar"  # any other local reply
 
-# The beginnings of the texts of Envoy and older sidecars. They must not follow a later rewording.
+# The beginnings of the texts of Envoy and of those sidecars. They must not follow a later rewording.
 _RESET_TEXT: Final = b"upstream connect error or disconnect/reset before headers. "
 _RESET_REASONS: Final = {
     b"remote connection failure": CONNECT,

@@ -38,7 +38,7 @@ class ProxySync(msgspec.Struct, frozen=True, omit_defaults=True):
     age_s: float | None = None
     is_external: bool | None = False  # None if unknown: only the agent knows that an Envoy has taken a proxy over
     envoy_versions: tuple[str, ...] = ()
-    trusted_roots: tuple[str, ...] = ()  # earlier releases report none
+    trusted_roots: tuple[str, ...] = ()
     leaf_roots: tuple[str, ...] = ()
 
 

@@ -147,7 +147,7 @@ def record_of(
     """Build the record of an exchange. `ended_at` is on its clock, and adding `offset_s` gives Unix time."""
     head = exchange.request
     response = exchange.response_head
-    trailers = getattr(exchange, "trailers", ())  # 0.1.0 did not read them
+    trailers = exchange.trailers
     return TapRecord(
         at_s=exchange.started_at + offset_s,
         service=service,

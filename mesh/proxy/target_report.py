@@ -52,13 +52,7 @@ class TargetDetails(msgspec.Struct, frozen=True, rename="pascal"):
     unfinished: tuple[Unfinished, ...] = ()
 
 
-class _WithDetails(msgspec.Struct, frozen=True, rename="pascal", kw_only=True):
-    """A keyword-only field, which leaves the positions of the arguments of subclasses as they are."""
-
-    details: TargetDetails | None = None  # None from older agents and workers, whose `errors` omit gRPC's
-
-
-class TargetReport(_WithDetails, frozen=True):
+class TargetReport(msgspec.Struct, frozen=True, rename="pascal"):
     """The statistics of one target, as seen by one worker's sidecars of the service `caller`.
 
     Counts are cumulative since the worker began to serve the target, so reports with the same `worker` can be
@@ -74,6 +68,7 @@ class TargetReport(_WithDetails, frozen=True):
     errors: int = 0
     latencies: tuple[int, ...] = ()
     passed_over: tuple[EndpointReport, ...] = ()
+    details: TargetDetails | None = None
 
 
 def circuit_breaker_state(state: str) -> str:

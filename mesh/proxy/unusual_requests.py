@@ -1,6 +1,6 @@
 """The requests that work only as TCP or verbatim (`mesh.http.h1`).
 
-A listener with the declared protocol `http` rejects or changes them, and so does every HTTP listener of 0.4.0.
+A listener with the declared protocol `http` rejects or changes them, and so may any HTTP listener of a peer.
 """
 
 import re

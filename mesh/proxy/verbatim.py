@@ -3,7 +3,7 @@
 Routes and policies always see a normalized path. The path is forwarded as it was sent only if none of the
 listener's routes and policies reads it.
 
-A gateway does not know the policies of its backends, nor whether their sidecars are Envoys or of an older release. It
+A gateway does not know the policies of its backends, nor whether their sidecars are Envoys or belong to a peer. It
 therefore forwards the normalized path, and the original in `SENT_PATH`. The backend's sidecar chooses between them.
 That header counts only if Connection names it. Every other proxy then removes it, so no client can send it past routes.
 """

@@ -7,7 +7,7 @@ from msgspec.structs import replace
 from mesh.effective.workload import enabled_log
 from mesh.errors import ConfigError
 from mesh.proxy.access_log.formats import compile_log
-from mesh.proxy.access_log.record import LogContext as LogSurroundings
+from mesh.proxy.access_log.record import LogContext
 from mesh.proxy.sidecar_config import (
     AccessLogConfig,
     LoggedSide,
@@ -21,13 +21,9 @@ from mesh.traffic.sources import Sourced
 def sidecar_access_log(
     facts: SidecarInputs, former: SidecarConfig | None, warnings: list[str]
 ) -> tuple[AccessLogConfig, tuple[LoggedSide, ...]]:
-    """Return the sidecar's access log and the directions that it records.
-
-    Workers up to 0.7.0 ignore `log_outputs`. If those include the mesh's log, such a worker writes it unfiltered.
-    """
+    """Return the sidecar's access log and the directions that it records."""
     previous = former.access_log if former else AccessLogConfig()
-    in_outputs = [output.side for output in facts.workload.log_outputs if not output.log.path]
-    return facts.workload.logging(valid_log(facts.workload.access_log, previous, warnings), in_outputs)
+    return facts.workload.logging(valid_log(facts.workload.access_log, previous, warnings))
 
 
 def log_outputs(facts: SidecarInputs) -> tuple[LogOutput, ...]:
@@ -53,7 +49,7 @@ def valid_log(log: Sourced[AccessLogConfig], former: AccessLogConfig, warnings: 
 def log_format_problem(text_format: str, json_format: str) -> str:
     """Return why the access log format is invalid, or "" if it is valid."""
     try:
-        compile_log(text_format, json_format, LogSurroundings())
+        compile_log(text_format, json_format, LogContext())
     except ConfigError as error:
         return str(error)
     return ""

@@ -52,7 +52,7 @@ class _Target(TargetEndpoints):
     def for_instance(self, row: ServiceHealth, listener: OutboundListener, peers: PeerGroups | None) -> TargetConfig:
         if dialed := self._dialed(endpoint_id(row)):
             whole = replace(self.whole, movable=peers and peers.movable(row, listener, self))
-            return replace(whole, endpoints=(dialed.with_rank("healthy"),), outlier=None)
+            return replace(whole, endpoints=(replace(dialed, rank="healthy"),), outlier=None)
         return replace(self.config, endpoints=tuple(islice(self._rotation, min(len(self._preferred), self._share))))
 
 
@@ -107,7 +107,7 @@ def without_own_instance(listeners: Iterable[OutboundListener], own: Sequence[Ad
 
 
 def with_local_denials(listener: OutboundListener, host_address: str) -> OutboundListener:
-    """Repeat this host's denied instances for Envoy and older workers, whose relay would pass a unit's guard."""
+    """Repeat this host's denied instances for Envoy, whose relay would pass a unit's guard."""
     if not listener.denied_instances:
         return listener
     local = (address for address, _ in listener.denied_instances if address[0] == host_address)

@@ -3,6 +3,8 @@
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
 from functools import lru_cache
 
+from msgspec.structs import replace
+
 from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.check import ServiceHealth
@@ -49,18 +51,18 @@ def endpoint_of(
     if rank in STANDBYS and not has_mtls:
         rank = "failing"
     weights = row.service.weights
-    endpoint = EndpointConfig(
+    return EndpointConfig(
         id=endpoint_id(row),
         address=address,
         port=row.service.port,
         weight=max(1, weights.warning if has_warning(row) else weights.passing),
+        rank=rank,
         priority=priority,
         locality=instance_locality(row.service, locality_of(row.node.meta)),
         metadata=tuple(sorted(row.service.meta.items())),
         tags=naming_tags(row.service.tags),
         envoy_rules=row.service.meta.get(ENVOY_RULES_KEY, ""),
     )
-    return endpoint if rank == "healthy" else endpoint.with_rank(rank)
 
 
 def _any_healthy(endpoints: Iterable[EndpointConfig]) -> bool:
@@ -81,7 +83,7 @@ def with_last_resorts(
     is_restarting = any(endpoint.rank == "stopping" for endpoint in endpoints)
     for ranks in (RUNNING_LAST_RESORTS, LAST_RESORTS) if is_restarting else (LAST_RESORTS,):
         endpoints = tuple(
-            endpoint.with_rank("doubtful" if endpoint.id in closed else "last_resort")
+            replace(endpoint, rank="doubtful" if endpoint.id in closed else "last_resort")
             if endpoint.rank in ranks
             else endpoint
             for endpoint in endpoints

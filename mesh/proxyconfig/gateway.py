@@ -415,7 +415,7 @@ class _Rendering:
         """Return the settings with the defaults of a socket's listeners."""
         members = (member for group in socket.groups for member in group.members if not member.is_closed)
         served = [one.listener for one in members if one.listener.protocol in ("http", "https")]
-        return with_listener_defaults(settings, config, served, has_older_agents=self._inputs.has_older_agents)
+        return with_listener_defaults(settings, config, served)
 
     def listeners(self, socket: Socket, settings: GatewaySettings) -> Iterator[GatewayListener]:
         """Yield a listener for each address of a socket."""

@@ -23,17 +23,14 @@ EGRESS_DEFAULTS: Mapping[str, object] = {
 }
 
 
-class _Optional(msgspec.Struct, frozen=True, kw_only=True):
-    http2: bool = True  # TLS handshakes may offer it
-
-
-class GatewaySettings(_Optional, frozen=True):
+class GatewaySettings(msgspec.Struct, frozen=True):
     """The settings of one instance. `port_map` has the port to bind for a listener's port, where the two differ."""
 
     addresses: tuple[str, ...]
     port_map: Mapping[int, int]
     edge: EdgePolicy
     paths: PathPolicy
+    http2: bool  # TLS handshakes may offer it
 
 
 def is_managed(service: Service) -> bool:
@@ -65,12 +62,9 @@ def gateway_settings(config: Mapping[str, object], address: str | None, warnings
 
 
 def with_listener_defaults(
-    settings: GatewaySettings, config: Mapping[str, object], listeners: Sequence[Listener], *, has_older_agents: bool
+    settings: GatewaySettings, config: Mapping[str, object], listeners: Sequence[Listener]
 ) -> GatewaySettings:
-    """Return the settings of a port, with the defaults that all its HTTP listeners have where `config` has no value.
-
-    Escaped slashes are not kept beside sidecars before 0.4.0, whose rules do not check the unescaped path.
-    """
+    """Return the settings of a port, with the defaults that all its HTTP listeners have where `config` has no value."""
     underscores, slashes = (
         {one.headers_with_underscores for one in listeners},
         {one.escaped_slashes for one in listeners},
@@ -78,11 +72,7 @@ def with_listener_defaults(
     edge, paths, given = settings.edge, settings.paths, ProxySettings(config)
     if len(underscores) == 1 and ProxySettings.headers_with_underscores not in given:
         edge = replace(edge, headers_with_underscores=underscores.pop())
-    if (
-        len(slashes) == 1
-        and ProxySettings.escaped_slashes not in given
-        and not (has_older_agents and "keep" in slashes)
-    ):
+    if len(slashes) == 1 and ProxySettings.escaped_slashes not in given:
         paths = replace(paths, rejects_hidden_dots="keep" in slashes, escaped_slashes=slashes.pop())
     return replace(settings, edge=edge, paths=paths)
 

@@ -191,7 +191,6 @@ class SidecarInputs:
             seconds(self.service.proxy_settings.response_timeout_ms),
             is_gateway=self.service.kind in GATEWAY_KINDS,
             avoids_unhealthy=self.service.proxy_settings.avoid_unhealthy_instances,
-            throttles_retries=self.service.proxy_settings.throttle_retries,
             moves_dialed_calls=self.service.proxy_settings.move_dialed_calls,
             pod_network=pod_network(self.service),
             own_host=self.own_host,

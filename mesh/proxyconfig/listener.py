@@ -1,7 +1,7 @@
 """A listener described by its parts: downstream TLS, authorization, router, HTTP settings and statistics.
 
 The worker's acceptors, Envoy's renderer and `mesh explain` read `ListenerConfig`. This module derives it from the wire
-format, whose `InboundListener`, `OutboundListener` and `FilterChain` the workers of earlier releases read too.
+format, which has `InboundListener`, `OutboundListener` and `FilterChain`.
 """
 
 from typing import Literal
@@ -84,7 +84,7 @@ class AuthorizationConfig(msgspec.Struct, frozen=True):
     ext_authz: tuple[Delegation, ...] = ()  # only of an HTTP listener
     logins: tuple[LoginProvider, ...] = ()  # likewise, at a gateway
     login_secrets: tuple[tuple[CredentialRef, Credential], ...] = ()
-    readings: Readings = "external"
+    readings: Readings = "strict"
     claim_domains: tuple[tuple[str, tuple[str, ...]], ...] = ()  # whose routes match each claim; default: all
     tests_balancer: bool = False  # `ipBlocks` matches the sender of a PROXY protocol header
 
@@ -162,7 +162,6 @@ class StatsConfig(msgspec.Struct, frozen=True):
     route_labels: bool = False
     log_outputs: tuple[LogOutput, ...] = ()  # instead of `access_log`
     resource: Resource = ()
-    otel_conventions: bool = False
 
 
 class TransparentConfig(msgspec.Struct, frozen=True):
@@ -181,7 +180,7 @@ class DetectedConfigs(msgspec.Struct, frozen=True):
 
     tcp: "ListenerConfig"
     http: "ListenerConfig"
-    relays_unusual: bool = False  # the next sidecar may lack support for `mesh.proxy.unusual_requests`
+    relays_unusual: bool = False  # a peer's sidecar may lack support for `mesh.proxy.unusual_requests`
 
 
 class ListenerConfig(msgspec.Struct, frozen=True):
@@ -254,7 +253,6 @@ def _authorization(sidecar: SidecarConfig, listener: InboundListener | FilterCha
         ext_authz=delegations(listener.intentions, sidecar.ext_authz) if listener.protocol == "http" else (),
         logins=with_policies(sidecar.logins, listener.intentions) if listener.protocol == "http" else (),
         login_secrets=sidecar.login_secrets,
-        readings=_readings(sidecar, is_gateway=isinstance(listener, FilterChain) and listener.identity is None),
         claim_domains=_claim_domains(listener) if isinstance(listener, FilterChain) and sidecar.logins else (),
     )
 
@@ -266,10 +264,6 @@ def _claim_domains(chain: FilterChain) -> tuple[tuple[str, tuple[str, ...]], ...
         for name in names.intersection(chain.route_claims):
             found.setdefault(name, []).extend(host.domains)
     return tuple((name, tuple(domains)) for name, domains in sorted(found.items()))
-
-
-def _readings(sidecar: SidecarConfig, *, is_gateway: bool = False) -> Readings:
-    return "strict" if sidecar.strict_paths else "unescaped" if is_gateway else "external"
 
 
 def _detecting(sidecar: SidecarConfig, listener: InboundListener | OutboundListener) -> ListenerConfig:
@@ -287,15 +281,13 @@ def _detecting(sidecar: SidecarConfig, listener: InboundListener | OutboundListe
     if tcp.authorization is not None and tcp.authorization.tokens:
         # A relayed request could carry an invalid JWT, or forge the headers that hold verified claims.
         tcp = replace(tcp, authorization=AuthorizationConfig(sidecar.service, _NEEDS_HTTP, default_allow=False))
-    relays_unusual = isinstance(listener, OutboundListener) and _may_call_0_4(
-        sidecar, (listener.target, *listener.targets)
-    )
+    relays_unusual = isinstance(listener, OutboundListener) and _reaches_peer((listener.target, *listener.targets))
     return replace(fallback, detected=DetectedConfigs(tcp, http, relays_unusual))
 
 
-def _may_call_0_4(sidecar: SidecarConfig, targets: tuple[TargetConfig, ...]) -> bool:
-    """Return whether the next sidecar may be of that release. The versions in other clusters are unknown."""
-    return not sidecar.peers_are_verbatim or any(one.imported or one.spans_clusters for one in targets)
+def _reaches_peer(targets: tuple[TargetConfig, ...]) -> bool:
+    """Return whether the next sidecar may be a peer's, which need not forward unusual requests or a half-close."""
+    return any(target.reaches_peer for target in targets)
 
 
 def _verbatim(config: ListenerConfig, *, may_keep_paths: bool) -> ListenerConfig:
@@ -389,13 +381,7 @@ def _outbound(sidecar: SidecarConfig, listener: OutboundListener) -> ListenerCon
         listener.protocol,
         authorization=None
         if external is None
-        else AuthorizationConfig(
-            external.host,
-            external.intentions,
-            external.default_allow,
-            caller=sidecar.service,
-            readings=_readings(sidecar),
-        ),
+        else AuthorizationConfig(external.host, external.intentions, external.default_allow, caller=sidecar.service),
         router=RouterConfig(
             listener.target,
             listener.bind_port,
@@ -481,7 +467,7 @@ def _chain(sidecar: SidecarConfig, listener: ChainListener) -> ListenerConfig:
                 server_names_of(chain),
                 listener.all_server_names,
             ),
-            forwards_half_close=not _may_call_0_4(sidecar, chain.targets),
+            forwards_half_close=not _reaches_peer(chain.targets),
         ),
         stats=_stats(sidecar, listener, "outbound", upstream=chain.name),
         connections_max=parent.connections_max,
@@ -519,6 +505,5 @@ def _stats(sidecar: SidecarConfig, listener: Listener, direction: Direction, ups
         metric_overrides=tuple(one for one in sidecar.metric_overrides if one.direction in (None, direction)),
         span_tags=sidecar.span_tags,
         resource=sidecar.resource,
-        otel_conventions=sidecar.otel_conventions,
         route_labels=sidecar.route_labels,
     )

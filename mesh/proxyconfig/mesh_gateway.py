@@ -93,7 +93,7 @@ class MeshGatewayInputs:
     `services` has the sidecars, Connect-native instances and terminating gateways of each local service, by case-folded
     name. `servers` are the peering ports of this cluster, and `peering_addresses` those of each peer.
     If the gateway accepts users, `for_users` are the destinations of their intentions, and `api_port` is on loopback.
-    `node_address` is that of the gateway's node. With None, as from callers of 0.5.0, addresses are not checked.
+    `node_address` is that of the gateway's node.
     """
 
     proxy: SidecarInputs
@@ -106,7 +106,7 @@ class MeshGatewayInputs:
     for_users: Collection[str] = ()
     api_port: int = 0
     is_users_only: bool = False
-    node_address: str | None = None
+    node_address: str
 
 
 class _Service(NamedTuple):
@@ -128,7 +128,7 @@ class MeshGatewayRenderer:
         self._zone: _Zone = "", ""
         self._relay = _RELAY
         self._network = ""
-        self._node_address: str | None = None
+        self._node_address = ""
         self._services: dict[str, _Service] = {}
         self._nodes: Sequence[Node] = ()
         self._node_addresses = frozenset[str]()
@@ -234,7 +234,7 @@ def _service(
     zone: _Zone,
     relay: TargetConfig,
     network: str,
-    node_address: str | None,
+    node_address: str,
 ) -> _Service:
     """Render the target of a service, which has all its instances, and one for each subset of its resolver."""
     usable = [
@@ -265,7 +265,7 @@ def _service(
         names = (f"{key.lower()}.{own_name}", own_name) if key == default else (f"{key.lower()}.{own_name}",)
         targets.append(replace(base, name=f"{key}.{name}", endpoints=endpoints, server_names=names))
     admitting = [row for row in usable if accepts_users(row)]
-    sidecars = {endpoint_id(row) for row in admitting if node_address is None or _is_at_home(row, node_address)}
+    sidecars = {endpoint_id(row) for row in admitting if _is_at_home(row, node_address)}
     skipped = tuple(
         f"users do not reach {name} on {row.node.node} at {_address_of(row)}; it needs its node's routable address"
         for row in admitting

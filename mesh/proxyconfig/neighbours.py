@@ -213,13 +213,12 @@ def _listeners(
     for port in filter(None, (one.port for one in application_ports(proxy, proxy.local_service_port))):
         listener = replace(render.listener(address, port, service_port=port), role="virtual", service=name)
         yield completed(listener, is_declared=True)
-    detects = detects_undeclared_ports(neighbour.sidecar, inputs.config)
-    for port in listening_ports(neighbour.sidecar) if detects else ():
+    for port in listening_ports(neighbour.sidecar):
         listener = undeclared_port_listener(
             known, row, (address, port), _neighbours_by_id(inputs), inputs.surroundings, warnings
         )
         yield completed(listener, is_declared=False)
-    yield any_port_listener(render, row, address, detects=detects)
+    yield any_port_listener(render, row, address)
 
 
 def _renderer(known: UpstreamInputs, row: ServiceHealth, here: CallerContext, warnings: list[str]) -> UpstreamRender:
@@ -254,7 +253,9 @@ def undeclared_port_listener(
     return replace(_renderer(known, row, here, warnings).undeclared_listener(*dialed), role="virtual", service=name)
 
 
-def any_port_listener(render: UpstreamRender, row: ServiceHealth, address: str, *, detects: bool) -> OutboundListener:
+def any_port_listener(
+    render: UpstreamRender, row: ServiceHealth, address: str, *, detects: bool = True
+) -> OutboundListener:
     """Return the listener for the other ports that the neighbour at `address` does not declare. It has no routes."""
     assert row.service.proxy is not None
     detects = detects and render.undeclared_protocol == AUTO

@@ -12,7 +12,7 @@ the `gRPC_port` of Spring's gRPC starter: it is a part of the address, and insta
 Each group of peers has one virtual listener, at a name that no connection can have as its destination. Its target holds
 the endpoints, their ejections and the circuit breaker for all of the group's addresses, which keeps the configuration
 linear. The listener of an address still has only the dialed endpoint, and names the group in `TargetConfig.movable`.
-TCP connections, probes, Envoy and older workers use that endpoint, so whatever ignores the group stays pinned.
+TCP connections, probes and Envoy use that endpoint, so whatever ignores the group stays pinned.
 """
 
 import hashlib
@@ -99,11 +99,11 @@ class TargetEndpoints:
     def only(self, ids: Sequence[str]) -> TargetConfig:
         """Return the target with these instances. One that a locality policy excludes gets only its own calls."""
         endpoints = (
-            self._allowed.get(instance) or self.by_id[instance].with_rank("withdrawn")
+            self._allowed.get(instance) or replace(self.by_id[instance], rank="withdrawn")
             for instance in ids
             if instance in self.by_id
         )
-        return replace(self.config, endpoints=tuple(endpoints), spans_clusters=False)
+        return replace(self.config, endpoints=tuple(endpoints), spans_clusters=False, reaches_peer=False)
 
 
 class PeerGroups:
@@ -214,7 +214,7 @@ def with_probe_target(
     if (listener.protocol != "http" and not listener.detects) or all(of_target == own for of_target in ids):
         return listener
     target = unrouted()
-    endpoints = tuple(endpoint.with_rank("healthy") for endpoint in target.endpoints if endpoint.id in own)
+    endpoints = tuple(replace(endpoint, rank="healthy") for endpoint in target.endpoints if endpoint.id in own)
     pinned = replace(target, name=f"{_PROBED_SUBSET}.{target.name}", endpoints=endpoints, outlier=None)
     return replace(listener, probe_target=pinned) if endpoints and not pinned.plain else listener
 

@@ -139,7 +139,7 @@ class RemoteGroup:
         name = instance_server_name(instance_key(row), group.service, cluster.datacenter, cluster.trust_domain)
         for gateway in _gateways_for(name, self.gateways):
             yield replace(
-                own if gateway.healthy else own.with_rank("withdrawn"),
+                own if gateway.healthy else replace(own, rank="withdrawn"),
                 id=f"{own.id}{VIA}{gateway.address}:{gateway.port}",
                 address=gateway.address,
                 port=gateway.port,

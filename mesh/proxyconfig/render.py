@@ -122,12 +122,8 @@ def without_listeners(facts: SidecarInputs, former: SidecarConfig | None, warnin
         verbatim_response_head_bytes_max=(
             0 if ProxySettings.max_response_headers_kb in settings else VERBATIM_HEAD_BYTES_MAX
         ),
-        peers_are_verbatim=not facts.host.has_agents_before_0_5,
-        strict_paths=settings.strict_paths,
         in_process_calls=settings.in_process_calls,
-        scale_workers=settings.scale_workers,
         generates_trace_ids=settings.generate_trace_ids,
-        otel_conventions=settings.otel_conventions,
         otlp_name=_otlp_name(facts, proxy.destination_service_name),
         route_labels=settings.route_labels,
         istio_metrics=_istio_reporter(facts, proxy.destination_service_name),

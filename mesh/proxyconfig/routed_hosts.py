@@ -35,10 +35,14 @@ class RoutedHost(msgspec.Struct, frozen=True, kw_only=True):
         outside = self.host.outside
         return "" if outside.protocol != "tcp" and (outside.has_endpoints or outside.is_resolved) else outside.address
 
+    @property
+    def redirects_port(self) -> bool:
+        """True if its rules alone redirect a container or unit. Those for `*` do so only to prevent plaintext."""
+        needs_tls = self.is_encrypted and not self.negotiates_tls
+        return not self.is_for_exports and (needs_tls or not self.has_only_defaults)
+
     def is_redirected(self, settings: ProxySettings) -> bool:
-        """Return whether its rules alone redirect a container or unit. Plaintext must not wait for an opt-in."""
-        is_routed = settings.workload_external_routes and not self.has_only_defaults
-        return not self.is_for_exports and ((self.is_encrypted and not self.negotiates_tls) or is_routed)
+        return self.redirects_port
 
 
 def routed_hosts(

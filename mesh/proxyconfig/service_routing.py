@@ -68,7 +68,7 @@ def _on_node(endpoints: Sequence[EndpointConfig], own: _Rows, node: str) -> tupl
     if any(one.healthy for one in kept):
         return kept
     return tuple(
-        one.with_rank("last_resort") if one.id in own and is_still_serving(own[one.id]) else one for one in kept
+        replace(one, rank="last_resort") if one.id in own and is_still_serving(own[one.id]) else one for one in kept
     )
 
 

@@ -116,7 +116,6 @@ class CallerContext:
     cut_off_node: str | None = None  # the caller's node, while it reaches no server
     knows_calls: bool = False  # `egress` has all intentions whose source is the caller
     loopback_node: str = ""  # the caller's node, unless the caller has a network namespace of its own
-    throttles_retries: bool = False  # the proxy's setting
     default_retry: RetryPolicy | None = None  # from the mesh-wide settings
     moves_dialed_calls: bool = False  # the proxy's setting
 
@@ -346,7 +345,7 @@ class UpstreamRender:
             )
         dialed = at_node_port(row, self._here.pod_network)
         endpoint = endpoint_of(dialed, address if dialed is row else dialed.service.address, 0, only_passing=False)
-        return replace(self._workload_targets[port], endpoints=(endpoint.with_rank("healthy"),))
+        return replace(self._workload_targets[port], endpoints=(replace(endpoint, rank="healthy"),))
 
     def _unmeshed_endpoints(self, at_port: PortTarget) -> tuple[EndpointConfig, ...] | None:
         """Return the endpoints of a Kubernetes Service outside the mesh, or None for any other target.
@@ -407,6 +406,7 @@ class UpstreamRender:
             endpoints=by_region(endpoints, target, policy, locality, here.datacenter),
             datacenter=first.elsewhere or here.datacenter,
             spans_clusters=any(groups),
+            reaches_peer=any(instances.is_peer for instances in target.instances),
             imported=first.label if first.elsewhere else "",
             sni=service_server_name(split_label(target.name)[0], here.datacenter, here.trust_domain),
             connect_timeout_s=policy.connect_timeout_s or CONNECT_TIMEOUT_S,
@@ -422,7 +422,7 @@ class UpstreamRender:
             has_own_balancer=here.avoids_unhealthy and has_own_balancer(self._chain, target, at_port.numbers),
             retry=policy.retry or here.default_retry,
             retry_budget=policy.retry_budget,
-            throttles_retries=here.throttles_retries and not has_own_budget,
+            throttles_retries=not has_own_budget,
             pool=policy.pool,
             http2="always" if needs_http2(protocol) else "upgrade" if policy.http2 and not detects else "never",
             detects=detects,
@@ -508,7 +508,7 @@ class UpstreamRender:
                 if endpoint.envoy_rules not in ("", AUDITED) and self._is_denied(instances.service):
                     endpoint = replace(endpoint, denies_caller=True)
                 if _is_closed(row, port) and endpoint.rank in ("healthy", "silent"):
-                    endpoint = endpoint.with_rank("doubtful")
+                    endpoint = replace(endpoint, rank="doubtful")
                 if row.service.kind == TERMINATING_KIND and not _is_named_by(target, instances):
                     if instances.filter:
                         continue  # the gateway would need the subset's name, which a failover group lacks
@@ -594,14 +594,14 @@ def _with_hold(endpoint: EndpointConfig, row: ServiceHealth | None, port: Port) 
 def _as_outdated(endpoints: Sequence[EndpointConfig], own_node: str, *, has_others: bool) -> Iterator[EndpointConfig]:
     """Raise the rank of the endpoints whose failure may have ended while the caller's host was cut off.
 
-    Those of other clusters keep theirs, because an older peer does not report whether the cause is maintenance.
+    Those of other clusters keep theirs, because a peer may not report whether the cause is maintenance.
     """
     for endpoint in endpoints:
         is_current = endpoint.imported or endpoint.id.startswith(f"{own_node}/")
         if is_current or endpoint.rank in (*IN_USE, "withdrawn") or (has_others and endpoint.rank in STANDBYS):
             yield endpoint
         else:
-            yield endpoint.with_rank("doubtful" if has_others else "last_resort")
+            yield replace(endpoint, rank="doubtful" if has_others else "last_resort")
 
 
 def _is_named_by(target: ChainTarget, instances: Instances) -> bool:

@@ -44,14 +44,11 @@ def with_egress_mode(config: SidecarConfig, inputs: SidecarInputs, warnings: lis
     config = replace(config, routed_ports=_routed_ports(redirected_hosts(inputs)))
     learning = egress_scopes(inputs.config.entries.get(CLUSTER_DEFAULTS))
     is_learning = not learning.isdisjoint(scopes_for(egress.caller, inputs.service.meta))
-    if egress.workload.mesh_only.value or egress.restricted:
-        if not settings.workload_egress and egress.allowlist is None:
-            warnings.append(RULES_IGNORED)
-        elif egress.workload.mesh_only.value:
-            return replace(config, egress_mode="enforce")
-        else:  # a deny for `*` selects every workload, so it must change little
-            ports = {port for one, _ in egress.restricted for port in (one.port, *(at.port for at in one.places))}
-            return replace(config, egress_mode="redirect", egress_ports=() if is_learning else tuple(sorted(ports)))
+    if egress.workload.mesh_only.value:
+        return replace(config, egress_mode="enforce")
+    if egress.restricted:  # a deny for `*` selects every workload, so it must change little
+        ports = {port for one, _ in egress.restricted for port in (one.port, *(at.port for at in one.places))}
+        return replace(config, egress_mode="redirect", egress_ports=() if is_learning else tuple(sorted(ports)))
     if not is_learning:
         return config
     visible = filter(egress.workload.may_dial, egress.known)
@@ -66,7 +63,7 @@ def redirected_hosts(inputs: SidecarInputs) -> list[RoutedHost]:
     dialable = inputs.egress.dialable(inputs.config.resources) if settings.host_workload else ()
     hosts = (host for host in dialable if fold(host.label) in known and not host.is_in(inputs.virtual_network))
     found = routed_hosts(inputs.egress, hosts, lambda label: known[label].chain, inputs.config)
-    return [routed for routed in found if routed.is_redirected(settings)]
+    return [routed for routed in found if routed.redirects_port]
 
 
 def _routed_ports(hosts: Sequence[RoutedHost]) -> RoutedPorts:

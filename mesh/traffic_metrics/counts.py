@@ -25,7 +25,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     the count in each histogram bucket, without trailing empty buckets.
 
     `failed` includes `overflowed` (rejected by the caller's circuit breaker) and `not_http` (connections to an HTTP
-    service that carried another protocol). Older agents and workers report neither.
+    service that carried another protocol).
 
     `bytes_sent` and `bytes_received` are those of the caller's TCP connections, including open ones.
 

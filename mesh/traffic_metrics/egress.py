@@ -20,7 +20,6 @@ EgressProtocol = Literal["http", "tls", "tcp"]
 
 # The reasons why an agent's rows may be incomplete, by the name with which it reports them.
 GAPS: Final = {
-    "older": "some agents run an earlier release, which omits open connections whose client has sent nothing",
     "workers": "some agents could not read all their workers; try again in 10 s",
     "envoy": "some transparent proxies are Envoys, whose external hosts are not recorded",
     "full": f"some workers have seen over {ROWS_MAX} destinations, and have dropped the least recently used",
@@ -44,13 +43,7 @@ class EgressKey(msgspec.Struct, frozen=True, order=True, array_like=True):
     outcome: Outcome
 
 
-class _Usage(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    open: int = 0
-    bytes_sent: int = 0
-    bytes_received: int = 0
-
-
-class EgressRow(_Usage, frozen=True, array_like=True):
+class EgressRow(msgspec.Struct, frozen=True, array_like=True):
     """The number of connections for a key, and the Unix time at which one was last open.
 
     Only `unlisted` rows have the other counts. The service graph has them for the hosts of ServiceEntries.
@@ -59,6 +52,9 @@ class EgressRow(_Usage, frozen=True, array_like=True):
     key: EgressKey
     connections: int
     last_at_s: float
+    open: int = 0
+    bytes_sent: int = 0
+    bytes_received: int = 0
 
 
 def is_host_name(name: str) -> bool:

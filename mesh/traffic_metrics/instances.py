@@ -116,7 +116,7 @@ def with_confirmed_latencies(rows: tuple[InstanceMetrics, ...]) -> tuple[Instanc
         if mean_ms:
             fastest_ms[row.service] = min(mean_ms, fastest_ms.get(row.service, mean_ms))
     return tuple(
-        without_latency(row) if 0 < mean_ms < WORSE * fastest_ms[row.service] else row  # older workers have no sum
+        without_latency(row) if 0 < mean_ms < WORSE * fastest_ms[row.service] else row  # 0: it had no call
         for row, mean_ms in zip(rows, means_ms, strict=True)
     )
 

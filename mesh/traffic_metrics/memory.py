@@ -25,12 +25,7 @@ Edge = tuple[str, str, str]  # source, destination, protocol
 ServiceRoutes = tuple[tuple[str, tuple[RouteCounts, ...]], ...]  # a service is listed for each of its listeners
 
 
-class _Open(msgspec.Struct, frozen=True, array_like=True, kw_only=True):
-    open: int = 0
-    stalled: Stalled = NONE_STALLED
-
-
-class Counted(_Open, frozen=True, array_like=True):
+class Counted(msgspec.Struct, frozen=True, array_like=True):
     """The requests from one caller (`source`) to one service, as counted by one proxy worker process.
 
     The pair of `number` and `source` identifies the counter for as long as that process runs. `open` is the current
@@ -42,6 +37,8 @@ class Counted(_Open, frozen=True, array_like=True):
     destination: str
     protocol: str
     counts: Counts
+    open: int = 0
+    stalled: Stalled = NONE_STALLED
 
     @property
     def key(self) -> tuple[int, str, str]:
@@ -72,13 +69,7 @@ class Shown(msgspec.Struct, frozen=True):
     export_failures: tuple[ExportFailure, ...] = ()
 
 
-class _Details(msgspec.Struct, frozen=True, kw_only=True):
-    stalled: dict[Edge, Stalled] = {}
-    instances: tuple[InstanceMetrics, ...] = ()  # kept only for the last minute
-    routes: dict[str, bytes] = {}  # by service; encoded, because an hour of them as objects would take megabytes
-
-
-class Reading(_Details, frozen=True):
+class Reading(msgspec.Struct, frozen=True):
     """The requests counted in one time interval, for each combination of source, destination and protocol.
 
     `stalled` is the state at its end.
@@ -87,6 +78,9 @@ class Reading(_Details, frozen=True):
     began_at: float
     ended_at: float
     edges: dict[Edge, Counts]
+    stalled: dict[Edge, Stalled] = {}
+    instances: tuple[InstanceMetrics, ...] = ()  # kept only for the last minute
+    routes: dict[str, bytes] = {}  # by service; encoded, because an hour of them as objects would take megabytes
 
     def counts(self) -> Iterator[tuple[Edge, Counts]]:
         """Return the counts, and then the `ages`."""

@@ -73,8 +73,8 @@ class TrafficMetrics(msgspec.Struct, frozen=True):
     minutes: dict[int, Counts] = {}
     certificate_ends: dict[str, float] = {}
     silent: tuple[Silent, ...] = ()
-    egress: tuple[EgressRow, ...] | None = None  # None unless it was requested; older agents never report it
-    egress_gaps: frozenset[str] = frozenset(("older",))  # keys of `egress.GAPS`; only meaningful with `egress`
+    egress: tuple[EgressRow, ...] | None = None  # None unless it was requested
+    egress_gaps: frozenset[str] = frozenset()  # keys of `egress.GAPS`; only meaningful with `egress`
     instances: tuple[InstanceMetrics, ...] = ()
     routes: tuple[RouteCounts, ...] | None = None  # like `egress`
     export_failures: tuple[ExportFailure, ...] = ()
@@ -231,17 +231,7 @@ def by_destination(edges: Iterable[EdgeMetrics]) -> tuple[EdgeMetrics, ...]:
     )
 
 
-def _extrapolated(edge: EdgeMetrics, other: EdgeMetrics) -> EdgeMetrics:
-    """Let an edge's total latency and normal rate also cover an older host's calls, which have neither."""
-    if other.counts.total_ms or not (edge.counts.total_ms and any(edge.counts.latencies) and other.counts.latencies):
-        return edge
-    scale = 1 + sum(other.counts.latencies) / sum(edge.counts.latencies)
-    trend = replace(edge.trend, normal_rate=scale * edge.trend.normal_rate)
-    return replace(edge, counts=replace(edge.counts, total_ms=scale * edge.counts.total_ms), trend=trend)
-
-
 def _sum(one: EdgeMetrics, other: EdgeMetrics) -> EdgeMetrics:
-    one, other = _extrapolated(one, other), _extrapolated(other, one)
     return EdgeMetrics(
         one.source,
         one.destination,

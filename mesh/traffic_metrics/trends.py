@@ -57,7 +57,7 @@ class Trend(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     def __add__(self, other: "Trend") -> "Trend":
         if self.recent is None or other.recent is None:
             known = other if self.recent is None else self
-            return replace(known, gap=Gap(), calls_since_failure=None)  # the older host may have calls
+            return replace(known, gap=Gap(), calls_since_failure=None)  # the unknown one may have calls
         recent = tuple(a + b for a, b in zip_longest(self.recent, other.recent, fillvalue=Period(seconds=0.0)))
         since_s = min(self.since_s, other.since_s) or max(self.since_s, other.since_s)
         rate = self.normal_rate + other.normal_rate
@@ -75,7 +75,7 @@ def estimate_ms(latencies: Sequence[int]) -> float:
 
 
 def mean_ms(counts: Counts) -> float:
-    """Return the mean latency. It is an estimate for older workers, which report no sum."""
+    """Return the mean latency. It is an estimate for a histogram without a sum, as from `without_long_calls`."""
     return (counts.total_ms or estimate_ms(counts.latencies)) / max(1, sum(counts.latencies))
 
 

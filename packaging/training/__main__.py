@@ -17,9 +17,11 @@ from training.traffic import TRAFFIC
 
 # A branch that is never taken becomes slow, so each feature is both on and off.
 SETUPS = (
-    Setup(new_cluster=True, in_memory=False, access_logs=True, tracing="provider", istio_metrics=True, workers=2),
-    Setup(new_cluster=False, in_memory=False, access_logs=False, tracing="", istio_metrics=False, workers=1),
-    Setup(new_cluster=True, in_memory=True, access_logs=True, tracing="environment", istio_metrics=False, workers=1),
+    Setup(avoids_unhealthy=True, in_memory=False, access_logs=True, tracing="provider", istio_metrics=True, workers=2),
+    Setup(avoids_unhealthy=False, in_memory=False, access_logs=False, tracing="", istio_metrics=False, workers=1),
+    Setup(
+        avoids_unhealthy=True, in_memory=True, access_logs=True, tracing="environment", istio_metrics=False, workers=1
+    ),
 )
 CLIENTS = 12  # enough that requests share connections between the sidecars
 DEADLINE_S = 3600

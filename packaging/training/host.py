@@ -51,7 +51,7 @@ def confine(data_dir, *, may_listen):
 class Setup:
     """The settings of one run of the agent."""
 
-    new_cluster: bool  # with the defaults of `mesh init`
+    avoids_unhealthy: bool
     in_memory: bool
     access_logs: bool
     tracing: Literal["", "environment", "provider"]
@@ -136,8 +136,6 @@ class Host:
                 "tokens": {"initial_management": self.token, "agent": self.token},
             },
         }
-        if self._setup.new_cluster:
-            config["connect"] = {"initial_protocol": "auto"}
         (self._folder / "agent.json").write_text(json.dumps(config))
         variables = os.environ | {
             "HOME": str(self._folder),
@@ -164,6 +162,7 @@ class Host:
 
         settings = {"protocol": "auto", "in_process_calls": self._setup.in_memory, "bind_address": self.address}
         settings |= dict.fromkeys(("response_timeout_ms", "local_connect_timeout_ms"), TIMEOUT_S * 1000)
+        settings["avoid_unhealthy_instances"] = self._setup.avoids_unhealthy
         defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": settings}
         if self._setup.access_logs:
             defaults["AccessLogs"] = {"Enabled": True, "Type": "file", "Path": str(self._folder / "access.json")}

@@ -2,14 +2,13 @@
 
 import contextlib
 import json
-import socket
 from pathlib import Path
 
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.envoy.envoys import GRPC_PORT, Envoy
 from tests.support.host.needs import needs, needs_history
 from tests.support.peers.socket_peers import Application, get
-from tests.tools.record_release import checkout
+from tests.tools.record_release import RELEASES, checkout
 
 pytestmark = [needs_history, needs("envoy")]
 
@@ -43,8 +42,8 @@ def served(agent: AgentProcess) -> set[str]:
     return found
 
 
-def test_only_nomads_sidecars_leave_the_workers_and_a_rollback_returns_all(tmp_path: Path) -> None:
-    released = checkout("d954ec0b")
+def test_each_proxy_keeps_its_owner_through_an_upgrade_and_a_rollback(tmp_path: Path) -> None:
+    released = checkout(RELEASES[-1])
     server = AgentProcess("server", tmp_path, "-dev", checkout=released)
     flags = (
         f"-retry-join={server.gossip_address}",
@@ -68,31 +67,20 @@ def test_only_nomads_sidecars_leave_the_workers_and_a_rollback_returns_all(tmp_p
             agent.start()
             stack.callback(agent.kill_workers)
             stack.callback(agent.kill)
-        port_in_use = stack.enter_context(socket.create_server((client.address, GRPC_PORT)))
         stack.callback(Application(client.address, API_PORT, name="api").stop)
         client.wait_ready()
         client.register("api", API_PORT, sidecar_port=21100)
         register(client)
-        wait_for(*CALLERS)
-
-        restart_from(Path(__file__).parents[2])
         wait_for("pinned-job", "labelled", "taken")
-        assert "the proxy job-sidecar-proxy is external" in client.log.read_text()
-        assert f"cannot listen for xDS on port {GRPC_PORT}" in client.log.read_text()
-        assert b"no Envoy is connected" in client.get("/v1/agent/proxy/config?service=job")
-        register(client)
         client.put("/v1/agent/proxy/owner/taken-sidecar-proxy", {"Owner": "external"})
         wait_for("pinned-job", "labelled")
-        (row,) = json.loads(server.get("/v1/catalog/connect/pinned-job"))
-        assert row["ServiceProxy"]["Config"] == {"owner": "worker"}
-
-        port_in_use.close()
-        restart_from(Path(__file__).parents[2])
-        envoy = Envoy(client, "taken", tmp_path)
-        stack.callback(envoy.kill)
+        stack.callback(Envoy(client, "taken", tmp_path).kill)
         wait_for("pinned-job", "labelled", "taken")
-        wait_until((client.data_dir / "served-proxies.json").exists)  # a file that the release does not know
-        envoy.kill()
 
-        restart_from(released)
-        wait_for(*CALLERS)
+        for sources in (Path(__file__).parents[2], released):
+            restart_from(sources)
+            wait_until(lambda: b"no Envoy is connected" not in client.get("/v1/agent/proxy/config?service=taken"))
+            wait_for("pinned-job", "labelled", "taken")
+            assert b"no Envoy is connected" in client.get("/v1/agent/proxy/config?service=job")
+            (row,) = json.loads(server.get("/v1/catalog/connect/pinned-job"))
+            assert row["ServiceProxy"]["Config"] == {"owner": "worker"}

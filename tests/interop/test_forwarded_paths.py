@@ -85,14 +85,14 @@ def denying(*paths, host="shop.test", action="deny"):
     return (SourceRule("*", "deny", policies=(policy,)),)
 
 
-def gateway(address, ports, sites, targets, *, strict=True):
+def gateway(address, ports, sites, targets):
     listeners = []
     for port, (rules, intentions, merges) in zip(ports, sites, strict=True):
         routes = RouteTable((VirtualHost(tuple(rules), "all"),))
         chain = FilterChain(f"c{port}", "http", routes=routes, targets=targets, intentions=intentions)
         edge, paths = EdgePolicy(headers_with_underscores="allow"), PathPolicy(merge_slashes=merges)
         listeners.append(GatewayListener(address, port, 80, (chain,), edge, paths))
-    return {"gateway": tuple(listeners), "strict_paths": strict}
+    return {"gateway": tuple(listeners)}
 
 
 def forwarded(recorder, side, number, path, host="shop.test", headers=""):
@@ -180,12 +180,11 @@ def test_requests_that_skip_no_protection_are_forwarded(tmp_path):
             assert [one and one[0] for one in found] == [case[3] for case in cases]
 
 
-def test_an_opposite_setting_checks_only_escaped_slashes_and_every_cluster_removes_other_spellings(tmp_path):
+def test_a_header_edit_removes_the_other_spellings_of_its_name(tmp_path):
     edits = HeaderEdits(set=(("x-team-role", "guest"),), remove=("x-debug",))
     site = [rule(Forward(API), request_headers=edits)], denying("/admin", "/admin/*"), True
-    with both(tmp_path, [site], partial(gateway, strict=False)) as (recorder, *sides):
+    with both(tmp_path, [site], gateway) as (recorder, *sides):
         for side in sides:
-            assert forwarded(recorder, side, 0, "/admin%2Fa") is None
             sent = "x_team-role: a\r\nx-team_role: a\r\nx_debug: a\r\napi_key: kept\r\n"
-            _path, headers = forwarded(recorder, side, 0, "/admin;x=1", headers=sent)
+            _path, headers = forwarded(recorder, side, 0, "/a", headers=sent)
             assert ("a" in headers.values(), headers["x-team-role"], headers["api_key"]) == (False, "guest", "kept")

@@ -20,7 +20,7 @@ from tests.support.crashes.processes import WatchedProcess
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
 from tests.support.host.needs import needs, needs_history
-from tests.tools.record_release import checkout
+from tests.tools.record_release import RELEASES, checkout
 
 pytestmark = [pytest.mark.extended, pytest.mark.timing]
 
@@ -103,7 +103,7 @@ def frozen(processes):
         pytest.param("application", {}, id="application"),
         pytest.param("application", {"relays": True}, id="application behind a relay"),
         pytest.param("host", {}, id="host"),
-        pytest.param("host", {"release": "174bd849"}, id="host with 0.8.0", marks=needs_history),
+        pytest.param("host", {"release": RELEASES[-1]}, id="host with the previous release", marks=needs_history),
     ],
 )
 def test_frozen_instance_fails_no_more_calls_than_without_mesh(tmp_path, library, fault, options):

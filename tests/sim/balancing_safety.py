@@ -3,7 +3,7 @@
     python -m tests.sim.balancing_safety [COUNT [FIRST]]
 
 The real renderer turns a setting and catalog rows into a target, which the workers of `ejection_world` call. Successive
-seeds take the settings in turn, in a new and in an older cluster. Each seed checks all `RULES`.
+seeds take the settings in turn, with and without `avoid_unhealthy_instances`. Each seed checks all `RULES`.
 """
 
 import itertools
@@ -96,7 +96,7 @@ class Scenario:
     """`load` is the share of all instances' capacity. `overload` is the fault that they show beyond it."""
 
     setting: str
-    is_new_cluster: bool
+    avoids_unhealthy: bool
     size: int
     workers: int
     load: float
@@ -106,7 +106,7 @@ class Scenario:
     def target(self, states):
         """Render the caller's target for instances in these states."""
         rows = tuple(itertools.starmap(_row, enumerate(states)))
-        config = _cluster(self.setting, self.is_new_cluster).config
+        config = _cluster(self.setting, self.avoids_unhealthy).config
         host = replace(HOST, locality=LOCALITY)
         if self.setting.startswith("Ingress"):
             name = careless_team.GATEWAY
@@ -138,8 +138,9 @@ _KEYS = [random.Random(user).getrandbits(64) for user in range(500)]
 
 
 @cache
-def _cluster(setting, is_new):
-    defaults = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": dict(STORED_DEFAULTS) if is_new else {"protocol": "http"}})
+def _cluster(setting, avoids_unhealthy):
+    others = {} if avoids_unhealthy else {"protocol": "http", "avoid_unhealthy_instances": False}
+    defaults = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": {**STORED_DEFAULTS, **others}})
     return Cluster(defaults, *SETTINGS[setting])
 
 

@@ -160,7 +160,7 @@ class Worker:
         self.health_changed()
 
     def set_doubtful(self, number, is_doubtful):
-        config = EndpointConfig("", "", 0).with_rank("doubtful" if is_doubtful else "healthy")
+        config = EndpointConfig("", "", 0, rank="doubtful" if is_doubtful else "healthy")
         self._set_rank(self.endpoints[number], config)
         self._configure()
         self.health_changed()

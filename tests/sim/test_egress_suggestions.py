@@ -84,7 +84,7 @@ async def test_only_a_mesh_wide_policy_adds_a_deny(world):
     assert (await reached(world)).keys() == {("git.test", 443), ("cache", 443)}
 
 
-async def test_the_rules_of_an_earlier_release_are_extended(world):
+async def test_the_rules_of_an_earlier_proposal_are_extended(world):
     world.apply("operator", *proposed_rules([EgressKey(APP, "default", "pay.test", 443, "tls", "unlisted")]))
     assert kinds(world.suggest()) == ["ServiceEntry"]
     assert await reached(world) == {("git.test", 443): PINNED, ("pay.test", 443): CDN}

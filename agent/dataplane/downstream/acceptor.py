@@ -85,7 +85,8 @@ class BaseAcceptor(ABC):
         """The number of open connections."""
         return self.metrics.active
 
-    def abort_all(self) -> None:  # noqa: B027 - released subclasses do not define it
+    @abstractmethod
+    def abort_all(self) -> None:
         """Reset all open connections."""
 
     @abstractmethod

@@ -9,6 +9,7 @@ from agent.dataplane.downstream.span_conventions import SpanConventions
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.access_log import AccessLog
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics, latency_bucket
+from agent.dataplane.telemetry.otlp_spans import Span, error_of
 from agent.dataplane.telemetry.routes import RouteTable
 from agent.dataplane.telemetry.taps import Watcher
 from agent.dataplane.telemetry.tracing import Tracer, call_status_name
@@ -110,7 +111,6 @@ class ListenerStats:
         self.metric_overrides = config.metric_overrides
         self._span_tags = config.span_tags
         self._resource: Resource = ()
-        self._has_conventions = False
         self._conventions: SpanConventions | None = None  # created for the first span
         self.routes: RouteTable | None = None  # only in front of an application, so that a request counts once
         self.istio: IstioStats | None = None
@@ -127,7 +127,7 @@ class ListenerStats:
         self._has_one_upstream = config.role is not None and len(config.router.routes.hosts) == 1
         self.metric_overrides = config.stats.metric_overrides
         self._span_tags = config.stats.span_tags
-        self._resource, self._has_conventions = config.stats.resource, config.stats.otel_conventions
+        self._resource = config.stats.resource
         self._logged_statuses = None if statuses is None else frozenset(statuses)
         self.tracer = tracer
         self.traced_below = tracer.chosen_below(config.stats.trace_sampling)
@@ -274,16 +274,17 @@ class ListenerStats:
             self._record_span(exchange, exchange.context, ended_at)
 
     def _record_span(self, exchange: Exchange, context: TraceContext, ended_at: float) -> None:
-        described: tuple[str, dict[str, str | int]] | None = None
-        queue = self.tracer.queue
-        if self._has_conventions or queue is not None:
-            conventions = self._conventions = self._conventions or SpanConventions(
-                self.service_name, inbound=self.inbound
-            )
-            path_length_max = PATH_LENGTH_MAX if queue is None else queue.path_length_max
-            described = conventions.describe(exchange, call_status_name(exchange), path_length_max)
+        conventions = self._conventions = self._conventions or SpanConventions(self.service_name, inbound=self.inbound)
+        queue, called = self.tracer.queue, call_status_name(exchange)
+        path_length_max = PATH_LENGTH_MAX if queue is None else queue.path_length_max
+        name, attributes = conventions.describe(exchange, called, path_length_max)
+        attributes["mesh.attempts"] = exchange.attempts
+        own = ("mesh.service", self.service_name), ("mesh.response_flags", exchange.flags)
+        outcome = ("mesh.route", exchange.route_name), ("mesh.upstream_failure", exchange.upstream_failure)
+        for key, value in (*own, *outcome, *self._span_tags):
+            if value:
+                attributes[key] = value
         end_ns = time.time_ns() - int((self._reactor.time() - ended_at) * 1e9)  # logging must not shift the span
-        self.tracer.finish(
-            exchange, context, ended_at, service=self.service_name, inbound=self.inbound, tags=self._span_tags,
-            described=described, resource=() if described is None else self._resource, end_ns=end_ns,
-        )  # fmt: skip
+        start_ns = end_ns - int((ended_at - exchange.started_at) * 1e9)
+        error = error_of(exchange.status, called, inbound=self.inbound)
+        self.tracer.record(self._resource, Span(context, name, self.inbound, start_ns, end_ns, error, attributes))

@@ -173,7 +173,7 @@ def probe_source(application: str, source: str, port: int, wait_s: float) -> boo
         else:
             sock.setsockopt(socket.IPPROTO_IP, socket.IP_TOS, PROBE_DSCP << 2)
             sock.setsockopt(socket.IPPROTO_IP, socket.IP_TTL, REQUEST_TTL)
-        # The rules of 0.7.0 let a probe reach the listener. These options send a reset in place of the last ACK.
+        # Without its rule, a probe reaches the listener. These options then send a reset in place of the last ACK.
         sock.setsockopt(socket.IPPROTO_TCP, socket.TCP_DEFER_ACCEPT, 1)
         sock.setsockopt(socket.SOL_SOCKET, socket.SO_LINGER, struct.pack("ii", 1, 0))
         error = sock.connect_ex((bind_for_source_ip(sock, application, source), port))

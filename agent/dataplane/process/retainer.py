@@ -28,7 +28,6 @@ class Retainer:
         self._idle_s = 0.0
         self._installed = _installed_file()
         self._trims_until = 0.0
-        self._is_enforced = True
 
     def status(self) -> RetentionStatus | None:
         """Return the state of the retention, or None if this worker has never been retained."""
@@ -55,22 +54,13 @@ class Retainer:
             self._retention.drain_reason = request.reason or "it was told to stop"
         self._shutdown.request(request)
 
-    def meet_agent(self, *, is_enforcing: bool) -> None:
-        """Note whether an agent that has connected closes the denied connections of replaced workers."""
-        if self._retention is not None:
-            self._is_enforced = is_enforcing
-            self.check(is_reachable=True)
-
     def check(self, *, is_reachable: bool) -> None:
         """End the retention if that is due. Call this every second."""
         retention = self._retention
         if retention is None or retention.drain_reason:
             return
         reason = retention.own_drain_reason(
-            trio.current_time(),
-            has_files=_installed_file() == self._installed,
-            is_reachable=is_reachable,
-            is_enforced=self._is_enforced,
+            trio.current_time(), has_files=_installed_file() == self._installed, is_reachable=is_reachable
         )
         if reason:
             _LOG.warning("this replaced proxy worker closes its connections within %g s: %s", DRAIN_S, reason)

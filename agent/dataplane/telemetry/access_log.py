@@ -85,7 +85,7 @@ class FileLog(AccessLog):
 
 
 class OtlpLog(AccessLog):
-    """An access log that is exported with OTLP. It buffers the records for the environment's collector."""
+    """An access log that is exported with OTLP. Proxies write to it through `of_proxy`."""
 
     def __init__(
         self,
@@ -105,12 +105,8 @@ class OtlpLog(AccessLog):
         """Return a log whose records name the proxy's service, and go to its queue if it has one."""
         collector = self._collector
         if collector is None:
-            return _ProxyLog(self, proxy.resource, None) if proxy.otel_conventions else self
+            return _ProxyLog(self, proxy.resource, None)
         return _ProxyLog(self, (*proxy.resource, ("log_name", collector.log_name)), queues.get(collector))
-
-    def add(self, exchange: TracedExchange, ended_at: float) -> None:
-        """Buffer the request's entry, and flush a full batch."""
-        self.export(exchange, ended_at, (), None)
 
     def export(self, exchange: TracedExchange, ended_at: float, resource: Resource, queue: OtlpQueue | None) -> None:
         """Add a record with the proxy's span, or else with the caller's."""
@@ -122,7 +118,7 @@ class OtlpLog(AccessLog):
         context, trace_id, span_id = exchange.context, 0, 0
         if isinstance(context, TraceContext):
             trace_id, span_id = context.trace_id, context.span_id
-        elif resource and (remote := read_context(dict(exchange.forwarded.headers))) is not None:
+        elif (remote := read_context(dict(exchange.forwarded.headers))) is not None:
             trace_id, span_id = remote.trace_id, remote.span_id
         record = resource, LogEntry(unix_ns, line, trace_id, span_id, labels)
         if queue is not None:

@@ -205,34 +205,31 @@ def _connection_hint(url: str) -> str:
     return ""
 
 
-@lru_cache(4096)  # one per service on the host; the SDK's detection takes a millisecond
-def resource_attributes(hostname: str, service: str) -> dict[str, str]:
-    """Return the attributes that identify the sender: this worker, or a service whose traffic it carries."""
+@lru_cache(1)  # the SDK's detection takes a millisecond
+def resource_attributes(hostname: str) -> dict[str, str]:
+    """Return the attributes that identify this worker."""
     from opentelemetry.sdk.resources import OTELResourceDetector, Resource
 
     given = OTELResourceDetector().detect().attributes  # OTEL_RESOURCE_ATTRIBUTES, OTEL_SERVICE_NAME
     # Each worker is its own instance, because counters of two workers under one ID would conflict.
-    own = {"service.instance.id": f"{hostname}:{os.getpid()}"} | ({"service.name": service} if service else {})
+    own = {"service.instance.id": f"{hostname}:{os.getpid()}"}
     made = Resource.create({"service.name": "mesh", "host.name": hostname, **given, **own})
     return {name: str(value) for name, value in made.attributes.items()}
 
 
-def name_process(resource: "ResourceMessage", hostname: str, service: str = "") -> None:
+def name_process(resource: "ResourceMessage", hostname: str) -> None:
     """Set the sender's attributes in a resource message."""
-    for name, text in resource_attributes(hostname, service).items():
+    for name, text in resource_attributes(hostname).items():
         resource.attributes.add(key=name).value.string_value = text
 
 
 @lru_cache(4096)
-def encode_resource(hostname: str, service: str, resource: Resource) -> bytes:
-    """Encode the sender of spans or logs: a proxy's `resource`, or without one this worker on behalf of `service`."""
-    if resource:  # importing the SDK would stall the traffic
-        pairs = (pair.partition("=") for pair in os.environ.get("OTEL_RESOURCE_ATTRIBUTES", "").split(","))
-        given = {name.strip(): unquote(value.strip()) for name, _, value in pairs if name.strip() and value}
-        attributes = {"host.name": hostname, **given, **dict(resource)}
-        attributes["service.instance.id"] = f"{hostname}/{attributes['service.instance.id']}"
-    else:
-        attributes = resource_attributes(hostname, service)
+def encode_resource(hostname: str, resource: Resource) -> bytes:
+    """Encode the proxy that sends spans or logs. Importing the SDK for this would stall the traffic."""
+    pairs = (pair.partition("=") for pair in os.environ.get("OTEL_RESOURCE_ATTRIBUTES", "").split(","))
+    given = {name.strip(): unquote(value.strip()) for name, _, value in pairs if name.strip() and value}
+    attributes = {"host.name": hostname, **given, **dict(resource)}
+    attributes["service.instance.id"] = f"{hostname}/{attributes['service.instance.id']}"
     return bytes_field(1, b"".join(attribute_field(1, name, value) for name, value in attributes.items()))
 
 
@@ -248,7 +245,7 @@ def by_resource(encode: Callable[..., bytes]) -> Callable[[Sequence[tuple[Resour
     return encode_all
 
 
-def encode_logs(entries: Sequence[LogEntry], *, hostname: str, resource: Resource = ()) -> bytes:
+def encode_logs(entries: Sequence[LogEntry], *, hostname: str, resource: Resource) -> bytes:
     """Encode an ExportLogsServiceRequest."""
     records, now_ns = [_LOG_SCOPE], time.time_ns()
     for entry in entries:
@@ -261,4 +258,4 @@ def encode_logs(entries: Sequence[LogEntry], *, hostname: str, resource: Resourc
         for name, value in msgspec.json.decode(entry.labels).items() if entry.labels else ():
             record += attribute_field(6, name, "-" if value is None else str(value))
         records.append(bytes_field(2, record))
-    return bytes_field(1, encode_resource(hostname, "", resource) + bytes_field(2, b"".join(records)))
+    return bytes_field(1, encode_resource(hostname, resource) + bytes_field(2, b"".join(records)))

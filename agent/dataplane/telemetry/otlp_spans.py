@@ -23,7 +23,6 @@ class Span(NamedTuple):
     """One finished hop of a request. Times are Unix nanoseconds. `error` is the error type, or "" for none."""
 
     context: TraceContext
-    service: str
     name: str
     inbound: bool
     start_ns: int
@@ -42,17 +41,11 @@ def error_of(status: int, called: str, *, inbound: bool) -> str:
     return str(status or "caller left") if status == 0 or status >= (500 if inbound else 400) else ""
 
 
-def encode_spans(spans: Sequence[Span], *, hostname: str, resource: Resource = ()) -> bytes:
-    """Encode an ExportTraceServiceRequest, with a resource for each service."""
-    by_service: dict[str, list[bytes]] = {}
+def encode_spans(spans: Sequence[Span], *, hostname: str, resource: Resource) -> bytes:
+    """Encode an ExportTraceServiceRequest with the spans of one proxy."""
     attributes: dict[tuple[str, str | int], bytes] = {}  # most of them repeat within a batch
-    for span in spans:
-        by_service.setdefault(span.service, []).append(bytes_field(2, _encode_span(span, attributes)))
-    groups: list[bytes] = []
-    for service in sorted(by_service):
-        scope = b"".join([_SCOPE, *by_service[service]])
-        groups.append(bytes_field(1, encode_resource(hostname, service, resource) + bytes_field(2, scope)))
-    return b"".join(groups)
+    scope = b"".join([_SCOPE, *[bytes_field(2, _encode_span(span, attributes)) for span in spans]])
+    return bytes_field(1, encode_resource(hostname, resource) + bytes_field(2, scope))
 
 
 def _encode_span(span: Span, attributes: dict[tuple[str, str | int], bytes]) -> bytes:

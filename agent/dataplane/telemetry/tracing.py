@@ -7,19 +7,19 @@ environment's collector through a thread, or to a provider's through the proxy's
 
 import random
 import socket
-import time
 import zlib
 from collections.abc import Callable, Mapping
 from functools import partial
-from typing import Final, Protocol
+from typing import Final
 
 from agent.dataplane.telemetry.otlp import OtlpSender, by_resource
 from agent.dataplane.telemetry.otlp_settings import collector_url
-from agent.dataplane.telemetry.otlp_spans import Span, encode_spans, error_of
+from agent.dataplane.telemetry.otlp_spans import Span, encode_spans
 from mesh.http.fields import HeaderNames, first_value
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.head import Headers
 from mesh.proxy.collector import Resource
 from mesh.proxy.grpc_status import CANCELLED, is_grpc, name_of_status, status_of_call
+from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.otlp_queue import OtlpQueue
 from mesh.proxy.trace_context import (
     FOREIGN_HEADERS,
@@ -68,56 +68,10 @@ class RandomDigits:
         return self._common + last
 
 
-class TracedExchange(Protocol):
-    """The fields of a finished exchange that a span records."""
-
-    @property
-    def request(self) -> RequestHead: ...
-    @property
-    def forwarded(self) -> RequestHead: ...
-    @property
-    def response_head(self) -> ResponseHead | None: ...
-    @property
-    def trailers(self) -> Headers: ...
-    @property
-    def started_at(self) -> float: ...
-    @property
-    def status(self) -> int: ...
-    @property
-    def flags(self) -> str: ...
-    @property
-    def attempts(self) -> int: ...
-    @property
-    def endpoint_host(self) -> str: ...
-    @property
-    def route_name(self) -> str: ...
-    @property
-    def upstream_failure(self) -> str: ...
-
-
-def call_status_name(exchange: TracedExchange) -> str:
+def call_status_name(exchange: Exchange) -> str:
     """Return the name of a gRPC call's status, or "" for other requests. A call without one has been cancelled."""
     status = status_of_call(exchange.request, exchange.response_head, exchange.trailers)
     return name_of_status(status or CANCELLED) if is_grpc(exchange.request) else ""
-
-
-def describe_hop(exchange: TracedExchange, grpc_status: str, *, inbound: bool) -> tuple[str, dict[str, str | int]]:
-    """Return a span's name and attributes for the environment's collector, without the setting `otel_conventions`."""
-    head = exchange.forwarded
-    operation = head.method.decode("latin-1")
-    attributes: dict[str, str | int] = {
-        "http.request.method": operation,
-        "url.path": head.path.decode("latin-1"),
-        "server.address": head.authority.decode("latin-1"),
-        "http.response.status_code": exchange.status,
-        "network.peer.address": exchange.endpoint_host,
-    }
-    if grpc_status:
-        operation = head.path[1:].decode("latin-1")
-        attributes["rpc.system.name"] = "grpc"
-        attributes["rpc.method"] = operation
-        attributes["rpc.response.status_code"] = grpc_status
-    return f"{'inbound' if inbound else 'outbound'} {operation}", attributes
 
 
 class Tracer:
@@ -263,23 +217,6 @@ class Tracer:
         span_id = self._rng.getrandbits(64) | 1
         context = TraceContext(remote.trace_id, span_id, remote.span_id, form, narrow, remote.debug)
         return continue_trace(headers, named, remote.trace_id, span_id), context
-
-    def finish(
-        self, exchange: TracedExchange, context: TraceContext, ended_at: float, *, service: str, inbound: bool,
-        tags: tuple[tuple[str, str], ...] = (), described: tuple[str, dict[str, str | int]] | None = None,
-        resource: Resource = (), end_ns: int = 0,
-    ) -> None:  # fmt: skip
-        """Record the span of a finished exchange. `described` has its name and attributes, and `end_ns` its end."""
-        called, end_ns = call_status_name(exchange), end_ns or time.time_ns()
-        name, attributes = described or describe_hop(exchange, called, inbound=inbound)
-        attributes["mesh.attempts"] = exchange.attempts
-        own = ("mesh.service", service), ("mesh.response_flags", exchange.flags), ("mesh.route", exchange.route_name)
-        for key, value in (*own, ("mesh.upstream_failure", exchange.upstream_failure), *tags):
-            if value:
-                attributes[key] = value
-        error = error_of(exchange.status, called, inbound=inbound)
-        start_ns = end_ns - int((ended_at - exchange.started_at) * 1e9)
-        self.record(resource, Span(context, service, name, inbound, start_ns, end_ns, error, attributes))
 
     def record(self, resource: Resource, span: Span) -> None:
         """Export a span, unless a new configuration has disabled tracing since its request arrived."""

@@ -50,7 +50,7 @@ class HostSecret:
         self.value = time.monotonic_ns().to_bytes(8, "big") + secrets.token_bytes(_SECRET_BYTES)
 
     def adopt(self, secret: bytes) -> None:
-        """Take a worker's secret if it is older. Workers of earlier releases have none."""
+        """Take a worker's secret if it is older. A worker that has not received one reports none."""
         if len(secret) == len(self.value):
             self.value = min(self.value, secret)
 

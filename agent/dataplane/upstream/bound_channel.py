@@ -49,7 +49,7 @@ class BoundChannel(HttpChannel):
             super().connected()
 
     def ready_to_use(self) -> None:
-        """Reject NTLM if the peer is a sidecar of 0.4.0, which would share its connection to the application."""
+        """Reject NTLM if a peer's sidecar ignores the binding, and would share its connection to the application."""
         exchange, tls = self.attempt, self.tls
         if (
             tls is not None

@@ -11,7 +11,6 @@ from agent.dataplane.upstream.target_base import TargetBase
 from agent.system.net.addresses import join_address
 from agent.system.net.listening import is_local
 from mesh.acl.ports import leads_to
-from mesh.http.head import ResponseHead
 from mesh.proxy.balancing import PeakEwma
 from mesh.proxy.ejection import Health
 from mesh.proxy.interfaces import Attempt
@@ -225,36 +224,3 @@ class Endpoint:
             # Apply Linkerd's penalty, so that an endpoint that refuses connections does not look fast.
             self.ewma.observe(max(FAILURE_EWMA_S, now - sent_at if sent_at else 0.0), now)
         self.health.failed(call, kind, now, probe=probe, pinned=pinned)
-
-    # ---- the methods of 0.3.0, which `health` has replaced
-
-    def suspend(self) -> None:
-        """Record that the endpoint could not be reached."""
-        self.health.connect_overdue(self.target.reactor.now)
-
-    def reached(self) -> None:
-        """End an ejection for failed connections."""
-        self.health.reached(0.0, self.target.reactor.now)
-
-    def begins_probe(self) -> bool:
-        """Record that a call is starting. Return whether it is a probe."""
-        return self.health.began(None, self.target.reactor.now, pinned=True)
-
-    def withdraw_probe(self) -> None:
-        """Record that the probe ended without an outcome."""
-        self.health.ended(None, self.target.reactor.now, probe=True)
-
-    def judge_response(self, attempt: Attempt, head: ResponseHead, grpc_status: bytes | None, now: float) -> None:
-        """Record a response."""
-        probe, attempt.probe = attempt.probe, False
-        self.health.responded(attempt, head.status, grpc_status, now, probe=probe, pinned=attempt.pinned)
-
-    def judge_failure(self, kind: FailureKind, sent_at: float, *, probe: bool) -> None:
-        """Record a failed attempt."""
-        self.failed(None, kind, sent_at, probe=probe)
-
-    def judge_connection(self, began_at: float, *, probe: bool) -> None:
-        """Record an established TCP connection."""
-        now = self.target.reactor.now
-        self.health.reached(now - began_at, now)
-        self.health.relay_began(now, probe=probe)

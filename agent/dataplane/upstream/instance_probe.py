@@ -2,8 +2,8 @@
 
 A probe has its own connection, so that no server's limit on control frames can end calls. An application only has to
 begin the HTTP/2 handshake, and the connection is then closed, because a server may have room for only a few. A sidecar
-gets a SETTINGS frame that it acknowledges after probing its application, and that connection is kept. Envoy and older
-sidecars acknowledge the frame immediately, which still shows that their host is up.
+gets a SETTINGS frame that it acknowledges after probing its application, and that connection is kept. Envoy
+acknowledges the frame immediately, which still shows that its host is up.
 
 A server that is full or shutting down accepts no connection, but is not frozen. An overdue probe is therefore repeated
 on a connection that carries calls.

@@ -24,7 +24,7 @@ from mesh.http.fields import first_value
 from mesh.http.head import Headers, RequestHead, ResponseHead
 from mesh.model.owners import AUDITED
 from mesh.proxy.attempts import UpstreamAttempt
-from mesh.proxy.balancing import Balancer, PeakEwma, make_balancer, select
+from mesh.proxy.balancing import Balancer, PeakEwma, make_balancer
 from mesh.proxy.balancing.load import STREAK
 from mesh.proxy.breaker import Breaker
 from mesh.proxy.connection_auth import authenticates_connection, takes_several_requests
@@ -34,8 +34,7 @@ from mesh.proxy.failover import MOVES_MAX, SPARE_ATTEMPTS_MAX, choose, spare_att
 from mesh.proxy.gate import COMPARED_CAUSES, CONNECTION_CAUSES
 from mesh.proxy.hashing import RequestHash, compile_request_hash
 from mesh.proxy.host_counts import Row
-from mesh.proxy.http_exchange import UNCONFIRMED_BYTES_MAX, Exchange
-from mesh.proxy.http_exchange import Target as ExchangeTarget  # `Target` is a released name of `PooledTarget`
+from mesh.proxy.http_exchange import UNCONFIRMED_BYTES_MAX, Exchange, Target
 from mesh.proxy.interfaces import Attempt, Channel
 from mesh.proxy.neighbour_sources import OTHER_FAMILY
 from mesh.proxy.outlier import OutlierDetector
@@ -87,7 +86,7 @@ def _may_probe(exchange: Exchange) -> bool:
     return (is_small or is_grpc(exchange.request)) and rules.after_failure("connect")
 
 
-class PooledTarget(TargetBase, ExchangeTarget):
+class PooledTarget(TargetBase, Target):
     """The endpoints of one target. `update` replaces them without affecting requests in flight.
 
     `watched` means that outcomes are reported to the ejector, the balancer or the request limit. `retry` holds the
@@ -189,7 +188,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
             policies = balancing.hash_policies
             self.request_hash = compile_request_hash(policies, self.rng) if policies else None
             self.hashes_source_ip = any(policy.kind == "source_ip" for policy in policies)
-        members = select(config.endpoints, config.subset)
+        members = config.endpoints
         changed = (
             members != self._members
             or balancing != before.load_balancing
@@ -456,10 +455,6 @@ class PooledTarget(TargetBase, ExchangeTarget):
         if other is None or not (other.healthy and other.health.is_serving):
             return endpoint
         return endpoint if other.health.misses >= STREAK or other.health.is_frozen(self.reactor.now) else other
-
-    def fail_over(self, request_hash: int | None, tried: Sequence[object]) -> PooledEndpoint | None:
-        """Call `pick`. This is its name in 0.3.0."""
-        return self.pick(request_hash, tried)
 
     @property
     def spare_attempts(self) -> int:

@@ -75,14 +75,6 @@ class TargetBase(Owner):
     def skip_turns(self, count: int) -> None:
         """Advance the balancer."""
 
-    def suspension_changed(self, ends_at: float) -> None:
-        """Call `health_changed`. This is its name in 0.3.0."""
-        self.health_changed()
-
-    def set_timer(self) -> None:
-        """Call `health_changed`. This is its name in 0.3.0."""
-        self.health_changed()
-
     def look_around(self) -> None:
         """Let waiting requests open connections, in case the limit has more room now."""
         if self.breaker.awaited:

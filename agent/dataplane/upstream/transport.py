@@ -88,7 +88,7 @@ class MutualTls:
         if only_id and spiffe_id != only_id:
             raise InvalidIdentity(f"{spiffe_id} is not the expected {only_id}")
         if self._port_name and tls.selected_alpn_protocol() not in self._confirmations:
-            raise Unreachable(f"the sidecar does not serve the port {self._port_name!r}, or is of an older release")
+            raise Unreachable(f"the sidecar does not serve the port {self._port_name!r}, or cannot select ports")
 
 
 class ExternalTls:

@@ -149,11 +149,11 @@ def _configurations(
     for denial, *others in zip(own, *(of_reading for _, of_reading in readings), strict=True):
         if any(one != denial for one in others):
             found = any_of(all_of((exists, one.condition)) for (exists, _), one in zip(readings, others, strict=True))
-            denials.append(Denial(denial.rule, all_of((is_ambiguous(config.readings), found)), denial.audit))
+            denials.append(Denial(denial.rule, all_of((is_ambiguous(), found)), denial.audit))
     marks = []
     for one in config.ext_authz:
         found = any_of(all_of((exists, of_reading.matching(one.policies))) for exists, of_reading in readings)
-        is_asked = any_of((of_rules.matching(one.policies), all_of((is_ambiguous("strict"), found))))
+        is_asked = any_of((of_rules.matching(one.policies), all_of((is_ambiguous(), found))))
         marks.append(_deny_rules([Denial(one.provider.name, is_asked)]))
     denials.append(Denial("unverified JWT", unverified_jwt(tokens, requests)))
     denials.append(Denial("revoked certificate", has_revoked_mark(revoked)))
@@ -170,9 +170,7 @@ def _configurations(
         return {"rbac": rbac}, frozenset(approximations), marks
     clients = [one.oidc for one in config.logins if one.oidc is not None]
     reserved = {name.replace("_", "-") for name in _jwt_headers(tokens).union(*(one.claim_headers for one in clients))}
-    # Where only a gateway's clients have other readings, denying those is cheaper than a script for every request.
-    needs_readings = requests.tests_paths and (config.readings != "external" or config.ext_authz)
-    needs_script = reserved or clients or requests.needs_script or needs_readings
+    needs_script = reserved or clients or requests.needs_script or requests.tests_paths
     script = {"default_source_code": header_script(reserved, has_login=bool(clients))} if needs_script else {}
     jwt = jwt_authentication(tokens, routes_by_claims=bool(config.route_claims))
     return (

@@ -10,9 +10,9 @@ from functools import partial
 from typing import Final
 
 from mesh.envoy.authorization.claims import has_metadata
-from mesh.envoy.authorization.logic import Condition, all_of, any_of, negation, regex
+from mesh.envoy.authorization.logic import Condition, negation, regex
 from mesh.envoy.resources import Json
-from mesh.http.readings import AMBIGUOUS, ESCAPED_SLASH, EXTERNAL, HIDDEN_TRAVERSAL, Readings
+from mesh.http.readings import AMBIGUOUS, HIDDEN_TRAVERSAL
 
 PathTest = Callable[[Json, bool], Condition]  # takes a `StringMatcher`, and whether the test is broad
 
@@ -42,16 +42,9 @@ end
 """.replace("CHARACTERS", _CHARACTERS).replace("KEYS", str(len(_KEYS)))
 
 
-def is_ambiguous(readings: Readings) -> Condition:
-    """Return the condition that a listener checks other readings of a request's path."""
-
-    def has(pattern: str) -> Condition:
-        return {"url_path": {"path": regex(f"(?i).*(?:{pattern}).*")}}
-
-    if readings == "strict":
-        return has(f"{AMBIGUOUS}|{HIDDEN_TRAVERSAL}")
-    is_checked = readings == "unescaped" or {"header": {"name": EXTERNAL, "present_match": True}}
-    return any_of((has(HIDDEN_TRAVERSAL), all_of((is_checked, has(ESCAPED_SLASH)))))
+def is_ambiguous() -> Condition:
+    """Return the condition that a request's path has other readings."""
+    return {"url_path": {"path": regex(f"(?i).*(?:{AMBIGUOUS}|{HIDDEN_TRAVERSAL}).*")}}
 
 
 def stored_readings(namespace: str, *, with_own: bool) -> Iterator[tuple[Condition, PathTest]]:

@@ -62,7 +62,7 @@ def compile_condition(expression: str) -> Condition:
 
 
 def standard_form(expression: str) -> str:
-    """Return a filter as Envoy and the proxies of 0.8.0 must get it. Raises ConfigError.
+    """Return a filter as Envoy must get it. Raises ConfigError.
 
     That form has each attribute before its literal, no `!!`, no leading zeros, and a negated comparison in parentheses.
     A filter that already has it is returned unchanged.
@@ -71,9 +71,9 @@ def standard_form(expression: str) -> str:
 
 
 def is_status_comparison(expression: str) -> bool:
-    """Return whether a filter only compares `response.code` with numbers, which is all that releases up to 0.7.0 parse.
+    """Return whether a filter only compares `response.code` with numbers.
 
-    Such a filter keeps the wider limits of those releases, because a proxy gets it as a list of statuses.
+    Such a filter has wider limits, because a proxy gets it as a list of statuses.
     """
     return _STATUS_COMPARISON.fullmatch(expression) is not None
 

@@ -43,9 +43,6 @@ JSON_PRESETS = {"consul": CONSUL_FORMAT}
 OPERATOR = re.compile(r"%%|%([A-Z][A-Z0-9_]*)(?:\((.*?)\))?(?::([0-9]+))?%", re.DOTALL)
 
 
-default_line = envoy_line  # its name in the first release
-
-
 def compile_log(text_format: str, json_format: str, surroundings: LogContext) -> Line:
     """Compile the configured text or JSON format, or Envoy's default if neither is set.
 

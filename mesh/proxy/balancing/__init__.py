@@ -1,7 +1,7 @@
 """Load balancing: decide which endpoints of a target receive load, then pick one by the target's policy.
 
 `make_balancer` is the entry point. `levels` divides load by priority, locality and health as Envoy does. `schedule`,
-`choices`, `ewma` and `tables` implement the policies. `slow_start` ramps up weights, and `subset` selects by metadata.
+`choices`, `ewma` and `tables` implement the policies. `slow_start` ramps up weights.
 
 The caller must:
 
@@ -14,6 +14,5 @@ The caller must:
 from mesh.proxy.balancing.balancer import Balancer, check_policy, make_balancer
 from mesh.proxy.balancing.candidate import Candidate
 from mesh.proxy.balancing.ewma import PeakEwma
-from mesh.proxy.balancing.subset import select
 
-__all__ = ["Balancer", "Candidate", "PeakEwma", "check_policy", "make_balancer", "select"]
+__all__ = ["Balancer", "Candidate", "PeakEwma", "check_policy", "make_balancer"]

@@ -23,9 +23,9 @@ from agent.dataplane.telemetry.log_files import QUEUED_BYTES_MAX, LineFile
 from agent.dataplane.telemetry.otlp import BATCHES_MAX, LogEntry, OtlpSender, encode_logs
 from mesh.errors import ConfigError
 from mesh.proxy.access_log.record import LogContext
+from mesh.proxy.collector import proxy_resource
 from mesh.proxy.sidecar_config import AccessLogConfig, SourceRule
 from tests.support.agents.processes import wait_until
-from tests.support.sidecars.both_settings import in_both_settings
 
 TIMEOUT_S = 10.0
 
@@ -359,8 +359,7 @@ def collector():
 
 
 @pytest.mark.slow
-@in_both_settings("otel_conventions")
-def test_lines_reach_a_collector_with_the_ids_of_their_span(pair, collector, is_default):
+def test_lines_reach_a_collector_with_the_ids_of_their_span(pair, collector):
     endpoint, received, _ = collector
     hops = pair.hops()
     hops.serve()
@@ -392,10 +391,10 @@ def test_lines_reach_a_collector_with_the_ids_of_their_span(pair, collector, is_
     assert [record.body.string_value for record in records] == ["/a", "/b"]
     assert records[0].trace_id.hex() == trace.decode()
     assert len(records[0].span_id) == 8
-    assert len(records[1].trace_id) == (16 if is_default else 0)  # of a trace that is begun, but not sampled
+    assert len(records[1].trace_id) == 16  # of a trace that is begun, but not sampled
     logs = (resource for path, _, request in received if path == "/v1/logs" for resource in request.resource_logs)
     names = {item.value.string_value for log in logs for item in log.resource.attributes if item.key == "service.name"}
-    assert (names == {"web"}) == is_default, names
+    assert names == {"web"}
     assert abs(records[0].time_unix_nano / 1e9 - time.time()) < 60
 
 
@@ -404,7 +403,8 @@ def test_a_collector_that_is_briefly_down_gets_every_entry(collector, monkeypatc
     monkeypatch.setenv("OTEL_EXPORTER_OTLP_HEADERS", "X-Key=a%20b,,bad")
     endpoint, received, statuses = collector
     statuses += [503, 429]
-    sender = OtlpSender("logs", endpoint + "/", lambda entries: encode_logs(entries, hostname="h"))
+    resource = proxy_resource("web", "web-1", ())
+    sender = OtlpSender("logs", endpoint + "/", lambda entries: encode_logs(entries, hostname="h", resource=resource))
     sender.put([LogEntry(1, b"kept")])
     wait_until(lambda: received)
     statuses += [400]  # it will not take this one at any time

@@ -235,7 +235,7 @@ async def test_a_proxy_that_relays_tcp_to_a_detecting_sidecar_gets_ntlm(autojump
 
 async def test_ntlm_is_not_sent_to_a_sidecar_that_cannot_bind(autojump_clock, world_of):
     world = world_of()
-    world.apply(version=2, target={"endpoints": (EndpointConfig("0.4.0", world.address, 8080),)})
+    world.apply(version=2, target={"endpoints": (EndpointConfig("peer", world.address, 8080),)})
     roots, offer = (AUTHORITY.root.root_cert_pem,), ("mesh-mux", "h2", "http/1.1")
     context = server_context(*AUTHORITY.leaf("api"), roots, alpn_protocols=offer)
     client = await world.connect()

@@ -1,4 +1,4 @@
-"""Real sidecars avoid a sick instance with the defaults of a new cluster. `tests/sim` has the statistics."""
+"""Real sidecars avoid a sick instance by default. `tests/sim` has the statistics."""
 
 import contextlib
 import socket
@@ -19,7 +19,7 @@ from tests.support.sidecars.manifest_mesh import CLOSE, manifest_mesh
 
 pytestmark = pytest.mark.slow
 
-OLDER_CLUSTER = pytest.mark.opposite_setting("avoid_unhealthy_instances", reason="it keeps Consul's balancing")
+WITHOUT_AVOIDANCE = pytest.mark.opposite_setting("avoid_unhealthy_instances", reason="it keeps Consul's balancing")
 UPGRADE = {"connectionPool": {"http": {"h2UpgradePolicy": "UPGRADE"}}}
 
 
@@ -290,7 +290,7 @@ RANDOM = {"Kind": "service-resolver", "Name": "api", "LoadBalancer": {"Policy": 
     [
         ([defaults()], True, "least_request"),
         ([defaults(), RANDOM], True, "random"),
-        pytest.param([], False, "round_robin", marks=OLDER_CLUSTER),
+        pytest.param([], False, "round_robin", marks=WITHOUT_AVOIDANCE),
         ([defaults(avoid_unhealthy_instances=False)], False, "round_robin"),
         ([defaults(), {"Kind": "service-defaults", "Name": "web", **PASSIVE}], False, "least_request"),
         (

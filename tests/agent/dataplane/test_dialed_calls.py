@@ -6,10 +6,8 @@ from collections import Counter
 import pytest
 import trio
 from h2.events import RequestReceived
-from msgspec.structs import replace
 
 from agent.dataplane.downstream import transparent
-from agent.interfaces.analysis.checks.traffic_config import analyse
 from mesh.acl.tenants import AGENT, Grant, Tenant
 from mesh.http2.frames import CANCEL
 from mesh.model.catalog import Node, Proxy, Service, TransparentProxy
@@ -19,7 +17,6 @@ from mesh.model.discovered import DISCOVERED_KEY, PROOF_PREFIX
 from mesh.model.formats import LEVEL
 from mesh.model.host_workloads import KIND_KEY, LISTENING_PORTS_KEY
 from mesh.proxy.freeze_watch import LINGER_S
-from mesh.proxy.sidecar_config import is_peer_group
 from tests.agent.dataplane.keepalive_peers import Application, KeepaliveClient
 from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.sidecars.managed_sidecars import settle
@@ -210,22 +207,14 @@ async def test_a_call_stays_with_the_dialed_instance(autojump_clock, dialing, ma
         assert await dialer.outcomes("a") == {("a", 503): 10}
 
 
-@pytest.mark.opposite_setting("move_dialed_calls", reason="the rules wait for the operator")
-async def test_an_opposite_setting_lists_the_waiting_rules_until_it_decides(autojump_clock, dialing):
-    async def waiting():
-        findings = await analyse(dialer.mesh.backend, (), datacenter="dc1")
-        return [finding.text for finding in findings if finding.code == "rule-waiting"]
-
+@pytest.mark.opposite_setting("move_dialed_calls", reason="tests the setting")
+async def test_the_setting_decides_whether_dialed_calls_move(autojump_clock, dialing):
     async with dialing(RETRIES, EJECTION) as dialer:
-        (text,) = await waiting()
-        assert "DestinationRule default/api, VirtualService default/api" in text
         assert await dialer.outcomes("a", 4) == {("a", 503): 4}
         for is_on, outcome in ((False, ("a", 503)), (True, ("b", 200))):
             defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": {"move_dialed_calls": is_on}}
             await dialer.mesh.apply(RETRIES, EJECTION, defaults)
-            assert (await waiting(), await dialer.outcomes("a", 4)) == ([], {outcome: 4})
-        await dialer.mesh.apply(routes({"timeout": "5s"}))
-        assert not await waiting()
+            assert await dialer.outcomes("a", 4) == {outcome: 4}
 
 
 async def test_calls_between_instances_of_one_service_stay(autojump_clock, dialing):
@@ -314,19 +303,6 @@ async def test_a_moved_call_has_a_flag_and_counts_once(autojump_clock, dialing, 
         assert len({row.key for row in rows}) == len(rows)
         assert (sum(sum(row.counts.latencies) for row in rows), sum(row.open for row in rows)) == (3, 1)
     assert (tmp_path / "log").read_text().split().count("MV") == 1
-
-
-async def test_a_worker_that_ignores_the_group_keeps_every_call(autojump_clock, dialing):
-    async with dialing(RETRIES, EJECTION) as dialer:
-        config = dialer.mesh.tables.config
-        assert any(is_peer_group(listener.bind_address) for caller in config.sidecars for listener in caller.outbound)
-
-        def older(listener):
-            return replace(listener, target=replace(listener.target, movable=None))
-
-        sidecars = (replace(sidecar, outbound=tuple(map(older, sidecar.outbound))) for sidecar in config.sidecars)
-        dialer.mesh.tables.apply(replace(config, sidecars=tuple(sidecars)))
-        assert await dialer.outcomes("a") == {("a", 503): 10}
 
 
 @contextlib.asynccontextmanager

@@ -116,7 +116,7 @@ async def test_both_spans_have_a_version_from_a_pods_label(autojump_clock):
 
 
 def test_a_proxy_whose_id_is_only_the_usual_suffix_can_export():
-    assert b"host/-sidecar-proxy" in encode_resource("host", "web", proxy_resource("web", "-sidecar-proxy", ()))
+    assert b"host/-sidecar-proxy" in encode_resource("host", proxy_resource("web", "-sidecar-proxy", ()))
 
 
 async def export_for(mesh, seconds):

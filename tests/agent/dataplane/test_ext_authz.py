@@ -5,7 +5,6 @@ import json
 import threading
 from urllib.parse import unquote
 
-import msgspec
 import pytest
 import trio
 
@@ -19,10 +18,8 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.proxyconfig.listener import listener_config
 from mesh.traffic.neutral import service_traffic
 from tests.support.credentials import issuers
-from tests.support.host.needs import needs_history
 from tests.support.resources.ext_authz import (
     AUTHZ,
-    EDGE,
     ESCAPING_PATHS,
     checked_route,
     custom,
@@ -34,7 +31,6 @@ from tests.support.resources.ext_authz import (
 from tests.support.resources.field_table import manifest
 from tests.support.resources.security_resources import stored
 from tests.support.sidecars.manifest_mesh import CLOSE, Application, manifest_mesh
-from tests.tools.record_release import run_in_release
 
 pytestmark = pytest.mark.slow
 
@@ -431,47 +427,6 @@ async def test_a_stored_extension_that_is_invalid_denies(autojump_clock):
         await mesh.backend.apply(EntriesApply(written=(entry,)))
         await trio.sleep(1)
         assert outcome(await mesh.request()) == (403, [])
-
-
-OLD_WORKER = """
-import sys, msgspec
-from mesh.authz import Policy
-from mesh.http.head import RequestHead
-from mesh.proxy.sidecar_config import SidecarConfig
-inbound = msgspec.msgpack.decode(sys.stdin.buffer.read(), type=SidecarConfig).inbound
-policy = Policy(inbound.intentions, default_allow=inbound.default_allow, http=True, audit=inbound.audit)
-print(policy.verdict("web", RequestHead(b"GET", b"/admin", None, b"api", ())).allowed)
-"""
-
-
-@pytest.mark.extended
-@needs_history
-@pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b", "17cc1e85"])
-@pytest.mark.parametrize("more", [(), (AUDIT,)], ids=["enforced", "audit"])
-async def test_a_worker_of_an_earlier_release_denies(autojump_clock, release, more):
-    async with running(HTTP, providers(failOpen=True), custom("/admin"), *more) as mesh:
-        sent = msgspec.msgpack.encode(sidecar_of_api(mesh))
-    assert run_in_release(release, OLD_WORKER, sent) == b"False\n"
-
-
-OLD_AGENT = """
-import json, sys
-from mesh.model.config_entry import ConfigEntry
-from mesh.resources.document import document_of
-print(json.dumps(document_of(ConfigEntry("resource", "a/b/c", json.load(sys.stdin))).spec))
-"""
-
-
-@needs_history
-@pytest.mark.parametrize("release", ["d954ec0b", "17cc1e85"])
-def test_an_agent_of_an_earlier_release_reads_resources_that_fail_the_checked_requests(release):
-    def as_read(resource):
-        (accepted,) = read_resources({"": json.dumps(resource).encode()}).accepted
-        return json.loads(run_in_release(release, OLD_AGENT, json.dumps(accepted.entry.body).encode()))
-
-    assert as_read(custom("/admin")) == changed(custom("/admin"), action="DENY", provider=None)["spec"]
-    rules = as_read(checked_route(external_auth(), parent=EDGE)).get("rules", ())
-    assert [list(one) for one in rules] == ([["matches"], ["backendRefs"]] if release == "17cc1e85" else [])
 
 
 def test_agents_that_cannot_read_the_policy_find_a_denial():

@@ -31,7 +31,7 @@ class Restarting:
     def __init__(self, pair, protocol, detects, **arguments):
         self.pair, self.hops = pair, pair.hops()
         web, self.api = self.hops.apply(protocol=protocol, detects=detects, **arguments).sidecars
-        self.web = replace(web, outbound=(replace(web.outbound[0], detects=detects),), peers_are_verbatim=True)
+        self.web = replace(web, outbound=(replace(web.outbound[0], detects=detects),))
         self.message = POST if protocol == "http" else b"\0order"
         self.change(hold=HOLD, workload_slot=21000)
 

@@ -66,10 +66,9 @@ def test_an_http_service_accepts_grpc_calls(pair):
     assert (response.status, response.body, response.trailers) == (200, b"\0\0\0\0\1x", {b"grpc-status": b"0"})
 
 
-@pytest.mark.parametrize("old", ["caller", "callee"])
-def test_sidecars_that_relay_grpc_as_tcp_interoperate(pair, old):
-    """Those of the first release do."""
-    protocols = {"caller": ("tcp", "http"), "callee": ("http", "tcp")}[old]
+@pytest.mark.parametrize("relaying", ["caller", "callee"])
+def test_sidecars_that_relay_grpc_as_tcp_interoperate(pair, relaying):
+    protocols = {"caller": ("tcp", "http"), "callee": ("http", "tcp")}[relaying]
     hops = pair.hops(protocol=protocols[0], inbound_protocol=protocols[1], **SPOKEN)
     App(hops.listener, served)
     client = client_of(hops)
@@ -242,7 +241,7 @@ def test_draining_notifies_the_client_immediately_and_loses_no_request(pair):
 
 
 def test_sidecars_upgrade_to_http2_only_if_both_support_it(pair):
-    """Straight to the inbound listener: one without ALPN gets HTTP/1.1, as a sidecar of the first release does."""
+    """Straight to the inbound listener: one without ALPN gets HTTP/1.1."""
     hops = pair.hops(local_http2=True)
     App(hops.listener, lambda request: (OK, [b"ok"], ()))
     old = hops.tls_client()

@@ -29,7 +29,7 @@ def service(*endpoints):
 def test_an_instances_name_reaches_it_even_if_unhealthy_and_the_services_name_only_healthy_ones(pair):
     edge = Edge(pair)
     with ExternalServer(CERTIFICATE) as well, ExternalServer(CERTIFICATE) as ill:
-        relay(edge, service(endpoint(well, "a"), endpoint(ill, "b", healthy=False)))
+        relay(edge, service(endpoint(well, "a"), endpoint(ill, "b", rank="failing")))
 
         names = ("B.api.test", "b.api.test", "a.api.test", "api.test", "api.test")
         assert [status(edge.https(name)) for name in names] == [200] * 5

@@ -13,8 +13,8 @@ from mesh.errors import ConfigError, Refused
 from mesh.filters.faults import Abort
 from mesh.filters.faults.envoy import FAULT_FILTER
 from mesh.traffic.edge import TlsOptions
-from mesh.traffic.fields import lenient_body
-from mesh.traffic.mesh_tls import mesh_tls
+from mesh.traffic.entries.defaults import MeshEntry
+from mesh.traffic.mesh_tls import mesh_tls_of
 from mesh.traffic.route import Forward, RouteTable, Rule, Timeouts, VirtualHost, WeightedTarget
 from tests.agent.dataplane.own_sidecars import AUTHORITY, stop_monitors
 from tests.support.gateways.gateway_listeners import PORT, with_gateway
@@ -51,7 +51,7 @@ async def test_the_mesh_entry_limits_the_tls_versions_and_cipher_suites(autojump
 def test_tls_limits_that_no_call_can_meet_are_rejected_and_a_stored_entry_allows_the_latest_version(tls):
     with pytest.raises(Refused, match="no version and cipher suite in common"):
         checked_config_entry({"Kind": "mesh", "TLS": tls})
-    stored = mesh_tls(lenient_body(config_entry({"Kind": "mesh", "TLS": tls})))
+    stored = mesh_tls_of(MeshEntry.of(config_entry({"Kind": "mesh", "TLS": tls})))
     assert stored.incoming.max_version == stored.outgoing.max_version == "1.3"
     assert stored.incoming != TlsOptions()
 
@@ -60,7 +60,7 @@ def test_tls_limits_that_no_call_can_meet_are_rejected_and_a_stored_entry_allows
 def test_key_exchange_curves_are_accepted_with_a_notice(side, key):
     entry = {"Kind": "mesh", "TLS": {side: {key: ["X25519MLKEM768", "X25519"]}}}
     checked_config_entry(entry)
-    [notice] = mesh_tls(lenient_body(config_entry(entry))).notices
+    [notice] = mesh_tls_of(MeshEntry.of(config_entry(entry))).notices
     assert notice.startswith(f"TLS.{side}.ECDHCurves has no effect")
 
 

@@ -6,6 +6,7 @@ import ipaddress
 import ssl
 import threading
 import time
+from functools import partial
 
 import pytest
 from cryptography.x509 import IPAddress
@@ -18,6 +19,7 @@ from agent.dataplane.telemetry.otlp import LogEntry, OtlpSender, encode_logs
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, encode_metrics, interval_from_environment
 from agent.dataplane.telemetry.otlp_settings import TIMEOUT_S_MAX, collector_url, headers, timeout_s
 from agent.dataplane.telemetry.otlp_spans import Span, encode_spans, error_of
+from mesh.proxy.collector import proxy_resource
 from mesh.proxy.otlp_queue import REQUEST_BYTES_MAX
 from mesh.proxy.trace_context import TraceContext
 from tests.support.agents.processes import wait_until
@@ -163,10 +165,11 @@ def test_all_signals_have_the_same_resource_attributes(monkeypatch):
     monkeypatch.setenv("OTEL_RESOURCE_ATTRIBUTES", "team=shop,host.name=web%2D1,service.name=edge")
     otlp.resource_attributes.cache_clear()
     otlp.encode_resource.cache_clear()
-    span = Span(TraceContext(1, 2, None), "api", "inbound GET", True, 1, 2, "", {})
-    logs = ExportLogsServiceRequest.FromString(encode_logs([LogEntry(1, b"x")], hostname="h"))
+    span = Span(TraceContext(1, 2, None), "GET", True, 1, 2, "", {})
+    api = proxy_resource("api", "api-1", ())
+    logs = ExportLogsServiceRequest.FromString(encode_logs([LogEntry(1, b"x")], hostname="h", resource=api))
     metrics = ExportMetricsServiceRequest.FromString(encode_metrics([("a", {}, 1.0)], hostname="h", started_ns=1))
-    traces = ExportTraceServiceRequest.FromString(encode_spans([span], hostname="h"))
+    traces = ExportTraceServiceRequest.FromString(encode_spans([span], hostname="h", resource=api))
     otlp.resource_attributes.cache_clear()
     otlp.encode_resource.cache_clear()
     told = [
@@ -174,16 +177,19 @@ def test_all_signals_have_the_same_resource_attributes(monkeypatch):
         for group in (*logs.resource_logs, *metrics.resource_metrics, *traces.resource_spans)
     ]
     assert {(one["team"], one["host.name"]) for one in told} == {("shop", "web-1")}
-    assert [one["service.name"] for one in told] == ["edge", "edge", "api"]
-    assert len({one["service.instance.id"] for one in told}) == 1
+    assert [one["service.name"] for one in told] == ["api", "edge", "api"]
+    assert told[0]["service.instance.id"] == told[2]["service.instance.id"] == "h/api-1"
 
 
 def test_spans_are_grouped_by_service_and_show_which_side_failed():
     def span(service, error, *, inbound, parent=None):
-        return Span(TraceContext(7, 8, parent), service, "x", inbound, 1, 2, error, {"n": 1, "t": "a"})
+        hop = Span(TraceContext(7, 8, parent), "x", inbound, 1, 2, error, {"n": 1, "t": "a"})
+        return proxy_resource(service, service, ()), hop
 
-    spans = [span("b", "", inbound=True), span("a", "404", inbound=False, parent=9), span("b", "503", inbound=True)]
-    sent = ExportTraceServiceRequest.FromString(encode_spans(spans, hostname="h")).resource_spans
+    spans = [span("a", "404", inbound=False, parent=9), span("b", "", inbound=True), span("b", "503", inbound=True)]
+    sent = ExportTraceServiceRequest.FromString(
+        otlp.by_resource(partial(encode_spans, hostname="h"))(spans)
+    ).resource_spans
     first, second = ([*group.scope_spans[0].spans] for group in sent)
     assert [one.status.code for one in (*first, *second)] == [2, 0, 2]
     assert (first[0].parent_span_id, second[0].parent_span_id) == (b"\0" * 7 + b"\x09", b"")

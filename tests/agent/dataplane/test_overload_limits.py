@@ -78,13 +78,10 @@ async def test_an_occasional_request_gets_all_its_attempts(autojump_clock, mesh)
     assert await attempts(mesh, 1) == 26
 
 
-@pytest.mark.parametrize(
-    ("throttles", "policy"),
-    [(False, {}), (True, {"connectionPool": {"http": {"maxRetries": 3}}}), (True, {"retryBudget": {"percent": 20}})],
-)
-async def test_a_configured_budget_is_not_throttled(autojump_clock, mesh, throttles, policy):
+@pytest.mark.parametrize("policy", [{"connectionPool": {"http": {"maxRetries": 3}}}, {"retryBudget": {"percent": 20}}])
+async def test_a_configured_budget_is_not_throttled(autojump_clock, mesh, policy):
     rule = istio("DestinationRule", host="api", trafficPolicy=policy)
-    await mesh.apply(defaults(throttle_retries=throttles), retrying(), rule)
+    await mesh.apply(defaults(), retrying(), rule)
     assert await attempts(mesh, 10) == 40
 
 

@@ -15,7 +15,6 @@ from mesh.proxy.sidecar_config import AccessLogConfig, Permission, SourceRule
 from tests.agent.dataplane.policy_requests import DENIED, GET, HELLO, ask
 from tests.support.agents.processes import wait_until
 from tests.support.peers.socket_peers import TIMEOUT_S, Peer
-from tests.support.sidecars.both_settings import in_both_settings
 
 UPGRADE = b"Connection: upgrade\r\nUpgrade: websocket\r\n"
 
@@ -55,13 +54,12 @@ def test_requests_of_one_connection_are_authorized_one_by_one(pair):
     assert ask(client, b"/admin") == (200, b"hello")
 
 
-@in_both_settings("strict_paths")
-def test_slashes_are_merged_before_authorization_if_configured(pair, is_default):
+def test_repeated_slashes_pass_no_deny_whether_or_not_they_are_merged(pair):
     rule = SourceRule("web", None, (Permission("deny", path=under("/admin")),))
     hops = pair.hops(intentions=(rule,))
     hops.serve(HELLO)
     client = hops.tls_client("web")
-    assert ask(client, b"//admin") == ((403, DENIED) if is_default else (200, b"hello"))
+    assert ask(client, b"//admin") == (403, DENIED)
     hops.apply(intentions=(rule,), path_policy=PathPolicy(merge_slashes=True, escaped_slashes="unescape"))
     assert ask(client, b"//admin") == (403, DENIED)
     assert ask(client, b"/x%2f..%2fadmin") == (403, DENIED)

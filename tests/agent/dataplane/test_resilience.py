@@ -6,9 +6,10 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.sidecar_config import LimitsConfig
-from mesh.traffic.consul import retry_policy
-from mesh.traffic.fields import Table
+from mesh.traffic.consul import retry_policy_of
+from mesh.traffic.entries.routing import ServiceRouter
 from mesh.traffic.policy import (
     HashPolicy,
     LoadBalancing,
@@ -141,7 +142,8 @@ async def test_only_the_destinations_sidecar_can_report_an_unreachable_applicati
 
 @pytest.mark.parametrize("asked", [{"RetryOnStatusCodes": [503]}, {"RetryOnConnectFailure": True}, {"NumRetries": 2}])
 async def test_connect_failures_go_to_other_endpoints_under_every_policy_of_a_router(autojump_clock, world, asked):
-    retry = retry_policy(Table(asked, "Destination"))
+    router = ServiceRouter.of(ConfigEntry("service-router", "api", {"Routes": [{"Destination": asked}]}))
+    retry = retry_policy_of(router.routes[0].destination)
     limits = LimitsConfig(retries_max=0)  # what was not sent adds no load
     world.apply(world.target("api", world.dead_endpoint(), world.backend(), retry=retry, limits=limits))
     for _ in range(10):
@@ -499,7 +501,7 @@ async def test_failure_accrual_admits_one_probe_after_the_penalty(autojump_clock
 
 async def test_endpoints_whose_checks_fail_are_left_out(autojump_clock, world):
     failing, passing = world.backend(), world.backend()
-    world.apply(world.target("api", replace(failing.endpoint, healthy=False), passing))
+    world.apply(world.target("api", replace(failing.endpoint, rank="failing"), passing))
     for _ in range(6):
         await world.ask()
     assert (len(failing.requests), len(passing.requests)) == (0, 6)

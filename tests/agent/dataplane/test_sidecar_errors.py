@@ -80,7 +80,7 @@ def test_an_application_that_relays_the_request_of_a_gateway_receives_no_marker(
         (502, RESET + b"reset reason: protocol error", "protocol"),
     ],
 )
-def test_the_unmarked_errors_of_0_6_0_are_recognized_by_their_text(status, text, failure):
+def test_unmarked_errors_are_recognized_by_their_text(status, text, failure):
     head = ResponseHead(status, ((b"content-type", b"text/plain"),))
 
     assert sidecar_reply(head, text).status == status

@@ -308,7 +308,7 @@ def test_a_probe_passes_although_the_listen_queue_is_full(world):
 
 
 @needs_namespaces
-def test_the_application_sees_no_probe_under_the_rules_of_an_earlier_release(world):
+def test_the_application_sees_no_probe_without_the_rule_that_resets_it(world):
     world.serve_unit()
     world.nft("flush chain inet mesh-units source_ip_probes")
     assert world.source_of(world.callers[0]) == world.callers[0].address

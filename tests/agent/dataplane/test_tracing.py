@@ -22,7 +22,6 @@ from mesh.proxy.trace_context import RemoteContext, read_context
 from mesh.traffic_metrics.routes import VALUES_MAX
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.http2_peers import GRPC, OK, App, connect
-from tests.support.sidecars.both_settings import in_both_settings
 from tests.support.sidecars.manifest_mesh import manifest_mesh
 
 pytestmark = pytest.mark.slow
@@ -271,8 +270,7 @@ def sent_spans(hops, spans, count):
     return sorted(spans, key=lambda span: span.kind != span.SPAN_KIND_CLIENT)
 
 
-@in_both_settings("otel_conventions")
-def test_both_hops_of_a_sampled_request_reach_the_collector(pair, collector, is_default):
+def test_both_hops_of_a_sampled_request_reach_the_collector(pair, collector):
     endpoint, spans = collector
     hops = pair.hops()
     hops.serve()
@@ -282,7 +280,7 @@ def test_both_hops_of_a_sampled_request_reach_the_collector(pair, collector, is_
         client.send(b"GET /x HTTP/1.1\r\nHost: api\r\ntraceparent: " + trace + b"\r\n\r\n")
         client.read_message()
     outbound, inbound = sent_spans(hops, spans, 2)
-    assert (outbound.name, inbound.name) == (("GET /x", "GET /x") if is_default else ("outbound GET", "inbound GET"))
+    assert (outbound.name, inbound.name) == ("GET /x", "GET /x")
     assert int.from_bytes(outbound.trace_id, "big") == int.from_bytes(inbound.trace_id, "big") == TRACE_ID
     assert inbound.parent_span_id == outbound.span_id
     assert outbound.parent_span_id == bytes.fromhex("b7ad6b7169203331")
@@ -290,7 +288,7 @@ def test_both_hops_of_a_sampled_request_reach_the_collector(pair, collector, is_
     assert attributes["http.response.status_code"].int_value == 200
     assert attributes["url.path"].string_value == "/x"
     assert attributes["mesh.attempts"].int_value == 1
-    assert ("http.route" in attributes) == is_default
+    assert "http.route" in attributes
     assert len(spans) == 2
 
 
@@ -310,8 +308,7 @@ def test_spans_have_the_custom_tags(pair, collector):
 
 
 @pytest.mark.parametrize(("status", "name"), [(b"0", "OK"), (b"5", "NOT_FOUND")])
-@in_both_settings("otel_conventions")
-def test_a_grpc_span_has_its_method_and_status(pair, collector, status, name, is_default):
+def test_a_grpc_span_has_its_method_and_status(pair, collector, status, name):
     """As OpenTelemetry's conventions for gRPC have it."""
     endpoint, spans = collector
     hops = pair.hops()
@@ -321,10 +318,8 @@ def test_a_grpc_span_has_its_method_and_status(pair, collector, status, name, is
     with client.sock:
         client.answer(client.call(b"/shop.Catalog/Get", (b"traceparent", SAMPLED)))
     outbound, inbound = sent_spans(hops, spans, 2)
-    prefixes = ("", "") if is_default else ("outbound ", "inbound ")
-    assert [outbound.name, inbound.name] == [f"{prefix}shop.Catalog/Get" for prefix in prefixes]
-    status_key = "rpc.status_code" if is_default else "rpc.response.status_code"
+    assert [outbound.name, inbound.name] == ["shop.Catalog/Get"] * 2
     for span, error in ((outbound, "" if name == "OK" else name), (inbound, "")):
         attributes = {item.key: item.value.string_value for item in span.attributes}
         assert (attributes["rpc.system.name"], attributes["rpc.method"]) == ("grpc", "shop.Catalog/Get")
-        assert (attributes[status_key], attributes.get("error.type", "")) == (name, error)
+        assert (attributes["rpc.status_code"], attributes.get("error.type", "")) == (name, error)

@@ -39,8 +39,8 @@ TEAPOT = virtual_service("geo", **ABORT)
 SUBSETS = destination_rule("geo", subsets=[{"name": name, "labels": {"version": name}} for name in ("v1", "v2")])
 
 
-def setting(is_on):
-    return {"Kind": "proxy-defaults", "Name": "global", "Config": {"detect_undeclared_ports": is_on}}
+def detection(is_on):
+    return {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto" if is_on else "tcp"}}
 
 
 class Project:
@@ -419,29 +419,16 @@ async def test_a_server_that_speaks_first_responds_quickly_and_keeps_its_connect
 
 
 @pytest.mark.parametrize("declared", [(), (80,)])
-async def test_opting_in_and_out_keeps_relayed_connections(autojump_clock, project, declared):
-    async with project(setting(False)) as shop:
+async def test_turning_detection_on_and_off_keeps_relayed_connections(autojump_clock, project, declared):
+    async with project(detection(False)) as shop:
         await (shop.report("geo", ports=declared) if declared else shop.report("geo", 2525))
         async with serving(greet_and_echo, shop.addresses["geo"], 2525), await shop.connect("geo", 2525) as stream:
             await stream.receive_some()
             for is_on in (True, False):
-                await shop.mesh.apply(setting(is_on))
+                await shop.mesh.apply(detection(is_on))
                 await trio.sleep(DEPARTED_TIMEOUT_S + 1)
                 await stream.send_all(b"NOOP\r\n")
                 assert await stream.receive_some() == b"NOOP\r\n"
-
-
-@pytest.mark.opposite_setting("detect_undeclared_ports", reason="tests the adoption")
-async def test_an_existing_cluster_relays_the_calls_and_lists_the_waiting_rules(autojump_clock, project):
-    async with project(TEAPOT) as shop:
-        await shop.start("geo", 8083)
-        assert await shop.call("geo", 8083) == "geo:8083"
-        text = "calls to the undeclared ports of geo are relayed as TCP, without its routes and HTTP policies"
-        assert await shop.findings() == {"rule-waiting": f"{text} (VirtualService default/geo)"}
-        assert "detect_undeclared_ports" in await shop.explain()
-        await shop.mesh.apply(TEAPOT, setting(True))
-        assert await shop.call("geo", 8083) == 418
-        assert await shop.findings() == {}
 
 
 async def test_a_container_without_reported_listeners_is_not_said_to_lack_instances(autojump_clock, project):

@@ -6,16 +6,17 @@ import struct
 
 import pytest
 import trio
+from msgspec.structs import replace
 
-from agent.cluster.gossip.servers import VERSION_TAG
-from mesh.gossip.events import MemberJoined, MemberReaped
-from mesh.gossip.members import Member
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.http.path import PathPolicy
 from mesh.http2.multiplexer import ClientMultiplexer, ServerMultiplexer
+from mesh.model.catalog import Upstream
 from mesh.model.match import PathMatch
 from mesh.model.permission import Permission
 from mesh.proxy.sidecar_config import SourceRule
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, outbound_listener
+from mesh.traffic.chain import compile_chain
 from mesh.traffic.route import Forward, Rule, WeightedTarget
 from tests.agent.dataplane.corpus_rows import HIDDEN
 from tests.agent.dataplane.detecting_scene import (
@@ -29,6 +30,7 @@ from tests.agent.dataplane.detecting_scene import (
     scene,
 )
 from tests.agent.dataplane.own_sidecars import other_proxy, until_end
+from tests.support.gateways.consul_gateways import Cluster
 from tests.support.gateways.gateway_listeners import PORT, table, under
 
 pytestmark = pytest.mark.slow
@@ -264,18 +266,29 @@ async def test_an_upgrade_may_be_accepted_before_the_requests_body_ends(autojump
 
 
 @pytest.mark.parametrize("first", [request(b"LIST /"), upgrade(b"tcp")])
-async def test_unusual_requests_are_relayed_while_an_agent_is_of_0_4(autojump_clock, first):
-    member = Member("old", "127.0.0.1", 8301, {VERSION_TAG: "0.4.0"}, "alive", 1, 5, 2, 2, 5, 4)
+@pytest.mark.parametrize(("reaches_peer", "protocol"), [(True, "tcp"), (False, "http")])
+async def test_unusual_requests_are_relayed_only_to_a_peer(autojump_clock, first, reaches_peer, protocol):
+    def towards(listener):
+        return replace(listener, target=replace(listener.target, reaches_peer=reaches_peer))
+
     async with scene() as played:
-        for event, protocols in ((MemberJoined, {"tcp"}), (MemberReaped, {"tcp", "http"})):
-            played.mesh.servers.handle_event(event(member))
-            await trio.sleep(1)
-            async with await played.client() as client:
-                await client.send_all(first)
-                async with (await played.first_request())[0] as app:
-                    await app.send_all(OK)
-                await client.receive_some()
-            assert {one[0] for one in await played.edges()} == protocols
+        config = played.mesh.tables.config
+        sidecars = (replace(sidecar, outbound=tuple(map(towards, sidecar.outbound))) for sidecar in config.sidecars)
+        played.mesh.tables.apply(replace(config, sidecars=tuple(sidecars)))
+        async with await played.client() as client:
+            await client.send_all(first)
+            async with (await played.first_request())[0] as app:
+                await app.send_all(OK)
+            await client.receive_some()
+        assert {one[0] for one in await played.edges()} == {protocol}
+
+
+@pytest.mark.parametrize(("place", "reaches_peer"), [({"Peer": "east"}, True), ({"Datacenter": "dc2"}, False)])
+def test_a_failover_to_another_datacenter_reaches_no_peer(place, reaches_peer):
+    config = Cluster({"Kind": "service-resolver", "Name": "api", "Failover": {"*": {"Targets": [place]}}}).config
+    known = UpstreamInputs(compile_chain("api", config, datacenter="dc1"))
+    listener = outbound_listener(Upstream("api", local_bind_port=9191), known, CallerContext("dc1", "td", None), [])
+    assert listener.target.reaches_peer == reaches_peer
 
 
 # ---- callers that leave
@@ -499,7 +512,7 @@ async def test_a_route_for_all_paths_takes_the_asterisk(autojump_clock, site, in
 
 @pytest.mark.parametrize("delay_s", [0, 1])
 async def test_a_gateway_forwards_a_half_close(autojump_clock, site, delay_s):
-    client = await site.connect(sidecar={"peers_are_verbatim": True})
+    client = await site.connect()
     await client.send_all(REQUEST)
     await trio.sleep(delay_s)
     await client.send_eof()
@@ -512,7 +525,7 @@ async def test_a_gateway_forwards_a_half_close(autojump_clock, site, delay_s):
 
 @pytest.mark.parametrize("size", [4, 300_000])
 async def test_a_gateway_forwards_an_upload_after_its_response(autojump_clock, nursery, site, size):
-    client = await site.connect(sidecar={"peers_are_verbatim": True})
+    client = await site.connect()
     await client.send_all(request(b"POST /", b"Content-Length: %d" % size))
     with trio.fail_after(5):
         app = await site.app()

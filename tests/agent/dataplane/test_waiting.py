@@ -149,7 +149,7 @@ async def test_a_connection_to_one_instance_makes_room_for_one_to_another(autoju
     servers = world.server(LONG, answer()), world.server((2 * SOON_S, LAST))
     responses = []
     for wanted in (0, 1, 0):
-        endpoints = [replace(one.endpoint, healthy=one is servers[wanted]) for one in servers]
+        endpoints = [replace(one.endpoint, rank="healthy" if one is servers[wanted] else "failing") for one in servers]
         world.apply(world.target("api", *endpoints, limits=TWO))
         responses += await asked(world, 1)
     assert responses == [[], [], []]

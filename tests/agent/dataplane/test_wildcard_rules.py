@@ -9,8 +9,6 @@ from agent.common.definitions.resources import read_resources
 from agent.interfaces.analysis.undefined_subsets import check_subsets
 from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import Refused
-from mesh.model.command import EntriesApply
-from mesh.model.formats import ADDITIONS, level_of
 from mesh.proxyconfig.off_mesh import for_caller
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.graph import by_name
@@ -101,12 +99,6 @@ def test_a_service_inherits_once_its_namespace_is_known_and_after_a_route_change
     assert limit(compiler.compile(stored), "vm") is None
     assert limit(compiler.compile(stored, HOMES), "vm") == 1
     assert limit(compiler.compile(stored | by_name(entries(virtual_service("plain"))), HOMES), "vm") == 1
-
-
-def test_a_wildcard_is_stored_only_once_all_servers_know_its_scope():
-    needed = ADDITIONS.index("wildcard DestinationRules") + 1
-    assert level_of(EntriesApply(entries(rule(SHOP, "shop", 1)))) == needed
-    assert level_of(EntriesApply(entries(rule("*.example", "shop", 1)))) < needed
 
 
 @pytest.mark.parametrize("host", ["*", "*.local", SHOP])

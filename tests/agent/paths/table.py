@@ -1,4 +1,4 @@
-"""What each rule does on each path of a new cluster, over HTTP/1.1 and gRPC.
+"""What each rule does on each path, over HTTP/1.1 and gRPC.
 
 `python -m tests.agent.paths.table` writes the manual's page from it.
 """

@@ -59,14 +59,14 @@ async def test_the_table_is_true(kind, protocol, tmp_path, autojump_clock):
     assert not wrong, "\n".join(wrong)
 
 
-@pytest.mark.opposite_setting("move_dialed_calls", "detect_undeclared_ports", reason="tests the reports without them")
+@pytest.mark.opposite_setting("move_dialed_calls", reason="tests the reports without it")
 @pytest.mark.parametrize("kind", [ShortName, UndeclaredPort, DiscoveredAddress], ids=lambda kind: kind.__name__)
-async def test_the_reports_are_true_in_a_cluster_without_the_new_defaults(kind, tmp_path, autojump_clock):
+async def test_the_reports_are_true_if_dialed_calls_do_not_move(kind, tmp_path, autojump_clock):
     async with running(kind, GRPC, tmp_path) as column:
         found = {row.title: await cell(column, row) for row in ROWS if row.kind}
     assert {title: result for title, result in found.items() if result not in (YES, NO)} == {}
     assert (found["Retries"], found["Configured ejection"]) == (NO, NO)
-    assert found["Fault"] == (NO if kind is UndeclaredPort else YES)
+    assert found["Fault"] == YES
 
 
 @pytest.mark.parametrize("protocol", PROTOCOLS)

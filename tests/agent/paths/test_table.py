@@ -17,7 +17,7 @@ LISTENERS = {
     "virtual._render": (columns.Name,),
     "neighbours._listeners": (columns.ShortName,),
     "neighbours.undeclared_port_listener": (columns.UndeclaredPort,),
-    "neighbours.any_port_listener": (columns.UndeclaredPort,),  # in a cluster without the new defaults
+    "neighbours.any_port_listener": "it serves a port until the container is known to listen on it, and has no routes",
     "peer_groups.movable": (columns.ShortName, columns.UndeclaredPort, columns.DiscoveredAddress),
     "discovered.discovered_listeners": (columns.DiscoveredAddress,),
     "virtual._instance_listener": (columns.PodAddress,),

@@ -10,7 +10,6 @@ from mesh.model.match import NamedMatch, PathMatch, StringMatch
 from mesh.model.permission import Permission
 from mesh.proxy.sidecar_config import AccessLogConfig, InboundListener
 from tests.support.agents.workers import Authority
-from tests.support.sidecars.both_settings import in_both_settings
 
 CA = Authority()
 LEAF = CA.leaf("api")
@@ -89,10 +88,7 @@ def test_only_a_deny_matches_a_method_in_lower_case(action, ignores_case):
     assert str({"exact": "DELETE", "ignore_case": ignores_case}) in str(rules)
 
 
-@pytest.mark.parametrize(("prefix", "needs_script"), [("/admin", False), ("/caf%C3%A9", True)])
-@in_both_settings("strict_paths")
-def test_a_path_prefix_runs_the_script_only_for_several_spellings_or_strict_paths(prefix, needs_script, is_default):
+@pytest.mark.parametrize("prefix", ["/admin", "/caf%C3%A9"])
+def test_a_path_prefix_runs_the_script(prefix):
     resources = rendered("http", SourceRule("*", None, (Permission("allow", PathMatch("prefix", prefix)),)))
-    assert ("default_source_code" in resources.extensions["public_listener/http_headers"]["typed_config"]) == (
-        needs_script or is_default
-    )
+    assert "default_source_code" in resources.extensions["public_listener/http_headers"]["typed_config"]

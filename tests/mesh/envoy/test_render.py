@@ -179,7 +179,9 @@ def test_a_retry_finds_the_busier_of_two_endpoints_under_least_request(fields):
 
 
 def test_the_default_ejection_cannot_take_the_last_healthy_endpoint():
-    endpoints = tuple(EndpointConfig(str(at), f"10.0.0.{at}", 21000, healthy=not at) for at in range(2))
+    endpoints = tuple(
+        EndpointConfig(str(at), f"10.0.0.{at}", 21000, rank="failing" if at else "healthy") for at in range(2)
+    )
     api = target("api", avoids_unhealthy=True, endpoints=endpoints, load_balancing=LoadBalancing(panic_threshold=0.0))
     (group,) = render(sidecar(api), Options()).endpoints[name_of("api")]["endpoints"]
     assert [one["health_status"] for one in group["lb_endpoints"]] == ["HEALTHY"]
@@ -187,7 +189,7 @@ def test_the_default_ejection_cannot_take_the_last_healthy_endpoint():
 
 def test_panic_mode_does_not_know_the_endpoints_that_are_out_of_service():
     ranks = ("healthy", "silent", "failing", "terminating", "unready", "withdrawn")
-    endpoints = tuple(EndpointConfig(rank, "10.0.0.1", 21000 + at).with_rank(rank) for at, rank in enumerate(ranks))
+    endpoints = tuple(EndpointConfig(rank, "10.0.0.1", 21000 + at, rank=rank) for at, rank in enumerate(ranks))
     api = target("api", endpoints=endpoints, load_balancing=LoadBalancing(panic_threshold=50.0))
     (group,) = render(sidecar(api), Options()).endpoints[name_of("api")]["endpoints"]
     assert [endpoint["health_status"] for endpoint in group["lb_endpoints"]] == ["HEALTHY", "UNHEALTHY", "UNHEALTHY"]

@@ -49,7 +49,9 @@ class Gateway:
     def render(self, *remotes: RemoteCluster, nodes: tuple[Node, ...] = (NODE,), **services) -> SidecarConfig:
         servers = GatewayAddress("10.0.0.2", 8503), GatewayAddress("10.0.0.3", 8503, healthy=False)
         peers = {"east": [GatewayAddress("e.test", 1)]}
-        facts = MeshGatewayInputs(self._own, services, remotes, nodes, servers, peers, **self.users)
+        facts = MeshGatewayInputs(
+            self._own, services, remotes, nodes, servers, peers, node_address="10.0.0.9", **self.users
+        )
         config = self._renderer.render(facts, None, self.warnings)
         (chain,) = config.gateway[0].chains
         assert not servable_chain(chain, config, 8443).problems
@@ -216,7 +218,7 @@ def test_a_gateway_outside_kubernetes_relays_to_node_ports() -> None:
 
 
 def test_users_reach_only_the_api_and_the_sidecars_of_services_that_admit_them() -> None:
-    sidecar, other = row("10.1.0.1"), row("10.1.0.3")
+    sidecar, other = row("10.1.0.1", **{"external-source": "kubernetes"}), row("10.1.0.3")
     native = replace(other, service=replace(other.service, kind="", connect_native=True))
     gateway, names = Gateway(), ("mesh-forward", name_of(sidecar), name_of(native), f"api.{ZONE}")
     for users, reached in (
@@ -249,7 +251,7 @@ def test_users_reach_a_sidecar_only_at_the_address_of_its_node_or_pod(local: str
         on_loopback,
     )
     gateway = Gateway()
-    gateway.users = {"api_port": 1, "for_users": {"api"}, "node_address": "10.0.0.9"}
+    gateway.users = {"api_port": 1, "for_users": {"api"}}
     gateway.render(api=rows)
     assert [gateway.reaches(name_of(one)) for one in rows] == [["10.0.0.1"], ["10.0.0.1"], ["10.244.0.7"], None, None]
     assert [one.split()[8] for one in gateway.warnings] == ["10.9.0.1;", f"{local};"]

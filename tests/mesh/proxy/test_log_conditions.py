@@ -50,7 +50,7 @@ def test_an_unsupported_part_is_named(expression, text):
         ("true\f", "true"),
     ],
 )
-def test_the_standard_form_replaces_the_syntax_that_older_proxies_reject(expression, standard):
+def test_the_standard_form_replaces_the_syntax_that_envoy_rejects(expression, standard):
     assert standard_form(expression) == standard
 
 

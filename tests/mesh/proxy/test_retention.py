@@ -6,7 +6,7 @@ from msgspec.structs import replace
 from mesh.proxy.retention import RETAINED_S_MAX, Build, Retention, drain_reason
 
 A, B, C, D = (Build(version=name, code=name, folder=f"/opt/{name}") for name in "ABCD")
-HEALTHY = {"has_files": True, "is_reachable": True, "is_enforced": True}
+HEALTHY = {"has_files": True, "is_reachable": True}
 
 
 def reasons(worker, *agents):
@@ -54,5 +54,5 @@ def test_a_worker_drains_30_days_after_its_first_replacement():
 
 
 @pytest.mark.parametrize("lacking", HEALTHY)
-def test_a_worker_drains_without_its_files_its_socket_or_an_agent_that_enforces_denies(lacking):
+def test_a_worker_drains_without_its_files_or_its_socket(lacking):
     assert Retention(B.code, 0.0).own_drain_reason(1.0, **{**HEALTHY, lacking: False})

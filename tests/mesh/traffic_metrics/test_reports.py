@@ -6,6 +6,7 @@ import msgspec
 import pytest
 
 from mesh.traffic_metrics.counts import Counts, Stalled, percentile
+from mesh.traffic_metrics.egress import EgressKey, EgressRow
 from mesh.traffic_metrics.instances import INSTANCES_MAX, InstanceMetrics
 from mesh.traffic_metrics.memory import EDGES_MAX, Counted, Memory, Shown
 from mesh.traffic_metrics.report import (
@@ -263,19 +264,12 @@ def test_the_limit_on_instances_keeps_those_with_problems_and_the_nodes_that_saw
     assert (len(found), found[0]) == (INSTANCES_MAX, instance("sick", failures={"reset": 6}, nodes=("n1", "n2")))
 
 
-def test_rows_pass_between_this_release_and_one_without_stalled_requests():
-    class Earlier(msgspec.Struct, array_like=True):
-        number: int
-        source: str
-        destination: str
-        protocol: str
-        counts: Counts
-        open: int = 0
-
-    row = msgspec.structs.replace(counted(1), open=2)
-    stalled = msgspec.structs.replace(row, stalled=Stalled(ages=(2,)))
-    earlier = msgspec.msgpack.decode(msgspec.msgpack.encode(stalled), type=Earlier)
-    assert msgspec.msgpack.decode(msgspec.msgpack.encode(earlier), type=Counted) == row
+def test_the_rows_of_a_replaced_worker_have_their_fields_in_this_order():
+    row = msgspec.convert([1, "web", "api", "http", [7], 2, [[3], 4.0]], Counted)
+    assert row == Counted(1, "web", "api", "http", Counts(7), open=2, stalled=Stalled(ages=(3,), oldest_s=4.0))
+    key = ["web", "shop", "a.example", 443, "tls", "unlisted"]
+    egress = msgspec.convert([key, 1, 2.0, 3, 4, 5], EgressRow)
+    assert egress == EgressRow(EgressKey(*key), 1, 2.0, open=3, bytes_sent=4, bytes_received=5)
 
 
 def test_a_denied_request_counts_on_the_edge_on_which_its_caller_has_counted_it():

@@ -4,7 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from mesh.traffic_metrics.counts import Counts
-from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, TrafficMetrics, merge_reports
+from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest
 from mesh.traffic_metrics.suspects import rank
 from mesh.traffic_metrics.trends import Period, Trend, onset
 from tests.sim.incidents import FAULTS, Application, Service, counts_of, disturb, histogram, inject
@@ -148,7 +148,7 @@ GRAPHS = {
     "permanent errors": ([edge(">web", failed=60), edge("web>ads", normally_failed=50, failed=50)], ["web"]),
     "an upstream's errors by chance": ([edge(">web", failed=7), edge("web>api", normally_failed=2, failed=7)], []),
     "few errors for each caller": ([edge(f"{name}>api", failed=2) for name in "abcde"], ["api"]),
-    "older agents": ([edge(">web", 0, failed=100), edge("web>api", 0, failed=60)], ["api"]),
+    "failures without latencies": ([edge(">web", 0, failed=100), edge("web>api", 0, failed=60)], ["api"]),
     "a timeout": ([edge(">web", 20, 2000, failed=100), edge("web>api", 10, 3000)], ["api"]),
     "a starved caller": ([edge(">web", 50, 400), *(edge(f"web>{name}", 10, 120) for name in "abc")], ["web"]),
     "a queue": ([edge(">web", 20, 4500), edge("web>api", 10, 1000)], ["api", "web"]),
@@ -197,12 +197,3 @@ def test_services_are_joined_with_their_accounts(accounts):
     (suspect,) = rank(edges, zip(("web", "api", "db"), accounts, strict=True)).suspects
     assert (suspect.service, suspect.path[0], {*suspect.affected}) == ("db", "web", {"api", "web"})
     assert ("shared-account" in suspect.doubts) == (accounts[0] == accounts[1])
-
-
-@pytest.mark.parametrize("place", [0, 4, 9])
-def test_older_hosts_neither_hide_a_slowdown_nor_count_as_extra_load(place):
-    new = edge("web>api", 20, 200)
-    rows = [replace(new, counts=replace(new.counts, total_ms=0.0), trend=Trend())] * 10
-    rows[place] = replace(new, trend=replace(new.trend, recent=(Period(counts=new.counts),) * 6, normal_rate=100 / 60))
-    (suspect,) = rank(merge_reports(TrafficMetrics((row,)) for row in rows).edges).suspects
-    assert (suspect.now.total_ms / suspect.now.requests, suspect.load_factor) == pytest.approx((200, 1))

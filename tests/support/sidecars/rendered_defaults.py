@@ -1,7 +1,7 @@
 """The cluster's defaults for configurations that a test builds without the renderer.
 
-The real renderers produce a sidecar and a gateway with and without the defaults. Each field that differs gets its new
-value wherever the test's configuration has that field's default. For the other value, use `opposite_setting`.
+The real renderers produce a sidecar and a gateway with the defaults and with their opposites. Each field that differs
+gets its new value wherever the test's configuration has that field's default. For the other, use `opposite_setting`.
 Such a configuration declares its protocols, so the default `protocol` does not apply to it.
 """
 
@@ -24,7 +24,7 @@ from mesh.traffic.chain import compile_chain
 from mesh.traffic.credentials import Credential
 from mesh.traffic.policy import LoadBalancing
 from tests.support.gateways.consul_gateways import HTTP_EVERYWHERE, Cluster, api_gateway, http_route, rule
-from tests.support.sidecars.cluster_defaults import cluster_defaults
+from tests.support.sidecars.cluster_defaults import OPPOSITES, cluster_defaults
 
 Changes = Mapping[type, Mapping[str, tuple[object, object]]]  # the default and the new value, by class and field
 
@@ -70,7 +70,7 @@ def _have_same_structure(old: object, new: object) -> bool:
 @cache
 def _changes(defaults: tuple[tuple[str, object], ...]) -> Changes:
     changes = {}
-    for kind, name, value in differences(rendered_proxies({}), rendered_proxies(dict(defaults))):
+    for kind, name, value in differences(rendered_proxies(OPPOSITES), rendered_proxies(dict(defaults))):
         default = next(field.default for field in fields(kind) if field.name == name)
         changes.setdefault(kind, {})[name] = default, value
     return changes
@@ -102,6 +102,6 @@ def _with_own_policies(given: TargetConfig, changed: TargetConfig) -> TargetConf
     """Let a target's own policies replace the defaults, as those of its config entries do."""
     if changed.avoids_unhealthy and not given.avoids_unhealthy and given.load_balancing != LoadBalancing():
         changed = replace(changed, has_own_balancer=True)
-    if given.retry_budget is not None or given.limits.retries_max != RETRIES_MAX:
-        changed = replace(changed, throttles_retries=given.throttles_retries)
+    if given.retry_budget is None and given.limits.retries_max == RETRIES_MAX and not given.throttles_retries:
+        changed = replace(changed, throttles_retries=True)
     return changed

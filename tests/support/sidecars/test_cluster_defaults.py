@@ -1,10 +1,9 @@
-"""The shared fixtures have the defaults of a new cluster, except those that a test opts out of."""
+"""The shared fixtures have the cluster's defaults, except those that a test opts out of."""
 
 import json
 
 import pytest
 
-from agent.cli.setup.contents import bootstrap_settings
 from agent.common.config.loader import load
 from agent.server.leader.first_entries import initial_entries
 from mesh.model.config_entry import CLUSTER_DEFAULTS
@@ -14,21 +13,12 @@ from mesh.traffic.policy import OutlierDetection, RetryBudget
 from tests.support.agents.meshed_cluster import meshed
 from tests.support.agents.workers import Authority
 from tests.support.gateways.gateway_agent import gateway_mesh
-from tests.support.sidecars.cluster_defaults import cluster_defaults, defaults_entry, opposite_setting
+from tests.support.sidecars.cluster_defaults import OPPOSITES, cluster_defaults, defaults_entry, opposite_setting
 from tests.support.sidecars.manifest_mesh import manifest_mesh
 from tests.support.sidecars.rendered_defaults import differences, rendered_proxies
 
 # These concern only containers, units and checks, so they change no configuration of another proxy.
-OF_WORKLOADS = {
-    "workload_egress",
-    "workload_external_routes",
-    "call_unhealthy_containers",
-    "keep_container_maintenance",
-    "capture_open_ports",
-    "detect_undeclared_ports",
-    "move_dialed_calls",
-    "http_check_failures",
-}
+OF_WORKLOADS = {"call_unhealthy_containers", "move_dialed_calls", "http_check_failures"}
 AUTHORITY = Authority()
 LEAF = AUTHORITY.leaf("web")
 
@@ -40,11 +30,8 @@ def built_proxies(**target):
     return AUTHORITY.sidecar("web", leaf=LEAF, outbound=web.outbound), gateway
 
 
-def test_the_fixtures_store_the_entry_that_mesh_init_leads_to():
-    protocol = bootstrap_settings("")["connect"]["initial_protocol"]
-    flags = {"server": True, "data_dir": "/var/lib/mesh", "bind": "127.0.0.1"}
-    config = load(flags, fragments=[f'connect {{ initial_protocol = "{protocol}" }}'])
-    assert defaults_entry() in initial_entries(config)
+def test_the_fixtures_store_the_entry_of_a_plain_server():
+    assert defaults_entry() in initial_entries(load({"server": True, "data_dir": "/var/lib/mesh", "bind": "127.0.0.1"}))
 
 
 async def test_a_mesh_in_this_process_has_every_default(autojump_clock):
@@ -53,7 +40,7 @@ async def test_a_mesh_in_this_process_has_every_default(autojump_clock):
         await mesh.apply()
         assert mesh.backend.fsm.store.config.get(*CLUSTER_DEFAULTS).body == {"Config": STORED_DEFAULTS}
         (api,) = mesh.worker.configs[-1].sidecars
-        assert (api.inbound.detects, api.strict_paths) == (True, True)
+        assert api.inbound.detects
 
 
 @pytest.mark.slow
@@ -68,7 +55,7 @@ def test_a_cluster_with_sidecars_has_every_default(tmp_path):
         assert json.loads(mesh.web.get("/v1/config/cluster-defaults/global"))["Config"] == STORED_DEFAULTS
 
 
-@pytest.mark.parametrize("key", [key for key in STORED_DEFAULTS if key != "protocol"])  # the test declares that
+@pytest.mark.parametrize("key", sorted(OPPOSITES.keys() - {"protocol"}))  # the test declares that
 def test_a_configuration_that_a_test_builds_has_each_default_as_the_renderer_sets_it(key):
     with opposite_setting(key):
         built, rendered = built_proxies(), rendered_proxies(cluster_defaults())
@@ -83,11 +70,11 @@ def test_a_retry_budget_replaces_its_default_and_an_outlier_rule_does_not():
     assert (target.avoids_unhealthy, target.throttles_retries) == (True, False)
 
 
-@pytest.mark.opposite_setting("strict_paths", "protocol", reason="tests the mark")
-def test_the_mark_leaves_out_only_the_defaults_that_it_names():
-    assert STORED_DEFAULTS.keys() - cluster_defaults().keys() == {"strict_paths", "protocol"}
+@pytest.mark.opposite_setting("hide_error_details", "protocol", reason="tests the mark")
+def test_the_mark_changes_only_the_defaults_that_it_names():
+    assert cluster_defaults() == {**STORED_DEFAULTS, "hide_error_details": False, "protocol": "tcp"}
 
 
-def test_only_a_default_can_be_left_out():
-    with pytest.raises(AssertionError, match="bind_port"), opposite_setting("bind_port"):
+def test_only_a_default_with_a_choice_has_an_opposite():
+    with pytest.raises(AssertionError, match="strict_paths"), opposite_setting("strict_paths"):
         pass

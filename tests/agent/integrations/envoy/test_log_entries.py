@@ -35,7 +35,7 @@ BARE = SidecarConfig("out", "out", "dc1", "x.consul", ID.format("dc1", "out"), "
 GATEWAY = replace(BARE, gateway=(GatewayListener("::", 8443, 8443, (CHAIN,)),))
 TARGETS = {
     "up": TargetConfig("up", (), (EndpointConfig("a", "10.0.0.1", 80),), service="up"),
-    "down": TargetConfig("down", (), (EndpointConfig("a", "10.0.0.2", 80, healthy=False),), service="down"),
+    "down": TargetConfig("down", (), (EndpointConfig("a", "10.0.0.2", 80, rank="failing"),), service="down"),
 }
 DENIED = {"connection_termination_details": "rbac_access_denied_matched_policy[none]"}
 

@@ -9,8 +9,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh.errors import ConfigError
-from mesh.proxy.balancing import make_balancer, select
-from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, SidecarConfig, TargetConfig, WorkerConfig
+from mesh.proxy.balancing import make_balancer
+from mesh.proxy.sidecar_config import OutboundListener, SidecarConfig, TargetConfig, WorkerConfig
 from mesh.proxyconfig.validation import check
 from mesh.traffic.policy import BalancerKind, HashPolicy, LoadBalancing, SlowStart
 from tests.support.sidecars.endpoints import backend, backends
@@ -297,17 +297,6 @@ def test_a_removed_endpoint_is_never_chosen():
 def test_an_invalid_policy_builds_no_balancer():
     with pytest.raises(ConfigError, match="choice_count"):
         make_balancer(backends(2), LoadBalancing(choice_count=0), random.Random(1), now=0.0)
-
-
-def test_subsets_are_chosen_by_metadata():
-    one = EndpointConfig("1", "10.0.0.1", 80, metadata=(("version", "v1"), ("stage", "prod")))
-    two = EndpointConfig("2", "10.0.0.2", 80, metadata=(("version", "v2"), ("stage", "prod")))
-    bare = EndpointConfig("3", "10.0.0.3", 80)
-    every = (one, two, bare)
-    assert select(every, ()) == every
-    assert select(every, (("stage", "prod"),)) == (one, two)
-    assert select(every, (("version", "v2"), ("stage", "prod"))) == (two,)
-    assert select(every, (("version", "v3"),)) == ()
 
 
 @pytest.mark.parametrize(
