@@ -21,7 +21,6 @@ from agent.cluster.gossip.servers import ENVOY_TAG
 from agent.cluster.gossip.user_events import UserEvents
 from agent.cluster.joining import joined_by_token
 from agent.cluster.state.backend import Backend
-from agent.cluster.state.cache_origin import cache_settings
 from agent.cluster.state.last_known import LastKnown
 from agent.cluster.state.read_cache import ReadCache
 from agent.common.config import AgentConfig, needs_restart, node_id, prepare_data_dir
@@ -521,7 +520,7 @@ class Agent:
             self._read_cache,
             host.lookups,
             self._knowledge,
-            cache_settings(self._config),
+            self._config.dns,
             datacenter=self._config.datacenter,
             unix_time_s=cluster.time.unix_time_s,
             rng=self._runtime.random_source("last known"),
@@ -666,7 +665,7 @@ class Agent:
         self._blocked = new.blocked_endpoints
         self._grpc.reload(grpc_tls)
         self._gauges.listeners = await trio.to_thread.run_sync(listener_certificates, new)
-        self._last_known.reload(cache_settings(new))
+        self._last_known.reload(new.dns)
         for dns in self._dns:
             dns.reload(resolver)
         self._cluster.reload(new.limits)

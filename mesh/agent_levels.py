@@ -37,10 +37,9 @@ LEVEL_0_9: Final = 13
 
 
 class OlderAgents(msgspec.Struct, frozen=True, kw_only=True):
-    """Agents of one level below AGENT_LEVEL: `count` of this datacenter, among them `name`, or some of another."""
+    """Agents of `PREVIOUS`: `count` of this datacenter, among them `name`, or some of another datacenter."""
 
-    level: int
     name: str = ""
     count: int = 1
     datacenter: str = ""
-    is_assumed: bool = False
+    level: int = PREVIOUS.level  # only the agents of PREVIOUS read it

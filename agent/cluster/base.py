@@ -23,6 +23,7 @@ from agent.cluster.gossip.servers import (
     ServerMember,
     other_datacenter,
     parse_server,
+    release_problem,
     retention_s,
 )
 from agent.cluster.gossip.wan import WanPool
@@ -37,6 +38,7 @@ from agent.common.config.moved_address import is_lost
 from agent.common.config.values import RpcTls
 from agent.common.parsing.pem_files import load_cas, load_chain, read_pem
 from agent.common.rpc import RpcPool
+from agent.common.rpc.caller import Caller
 from agent.common.rpc.port_tls import ConfiguredTls, Peer, PortTls, Shown
 from agent.common.telemetry import Metrics
 from agent.system.cluster_time import ClusterRuntime, ClusterTime
@@ -111,6 +113,8 @@ class Cluster:
         )
         self.grpc_tls_port = SharedPort()  # of xDS and peering
         self.servers.subscribe(self.port.tell)
+        self.servers.rejected.additions.add(self.port.tell)
+        self.port.release_problem = self._release_problem
         self._pool = RpcPool(
             runtime.random_source("rpc"),
             on_time=self._receive_time,
@@ -189,7 +193,17 @@ class Cluster:
             return None
         is_own = server.datacenter == self._config.datacenter
         name = server.name if is_own else server.name.removesuffix(f".{server.datacenter}")
-        return Peer(name, server.datacenter, bool(server.tls), server.tls == CERTIFIED, server.pin)
+        return Peer(name, server.datacenter, server.tls == CERTIFIED, server.pin)
+
+    def _release_problem(self, caller: Caller, host: str) -> str:
+        """Return the reason to reject an RPC caller at the IP address `host` that is known to be too old, or ""."""
+        if caller.node:
+            return self.servers.rejected.reason_for(caller.datacenter, caller.node)
+        if not (reason := self.servers.rejected.reason_at(host)):
+            return ""
+        members = self.members() + (self.wan.gossip.members() if self.wan else ())
+        is_shared = any(member.address == host and member.status == "alive" for member in members)
+        return "" if is_shared else reason
 
     def _tls_tags(self) -> dict[str, str]:
         """Return the gossip tags with this agent's key fingerprint and whether a CA signed its certificate."""
@@ -281,6 +295,7 @@ class Cluster:
             rng=self.runtime.random_source("gossip"),
             on_event=self._on_gossip,
             admit=other_datacenter(config.datacenter),
+            admit_member=release_problem,
             retention=retention_s,
             keep_keys=self._keys.save,
         )

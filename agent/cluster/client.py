@@ -112,7 +112,6 @@ class ClientCluster(Cluster):
             keys=self._keys.keys,
             rng=self.runtime.random_source("gossip"),
             on_event=self._on_gossip,
-            on_oldest=self.servers.report_oldest,
             pool=RpcPool(self.runtime.random_source("link"), tls=self.port),
             default_port=config.ports.server,
         )
@@ -161,11 +160,11 @@ class ClientCluster(Cluster):
 
     def has_leader(self) -> bool:
         """Return whether this agent receives the cluster's current state, as far as it knows."""
-        return super().has_leader() and (self._subscriptions.is_current or not self._subscriptions.is_offered)
+        return super().has_leader() and self._subscriptions.is_current
 
     def lag_s(self) -> float:
         """Return the seconds by which this agent may be behind the cluster's state, while `has_leader` is true."""
-        return self._subscriptions.age_s_max if self._subscriptions.is_offered else 0.0
+        return self._subscriptions.age_s_max
 
     def are_acls_enforced(self) -> bool:
         """Return whether ACLs were enforced when a server last reported it, also before a restart."""

@@ -25,7 +25,7 @@ from agent.system.backoff import Backoff
 from agent.system.net.addresses import Address, join_address, split_address
 from agent.system.runtime import Runtime
 from mesh.ca import agents
-from mesh.errors import ConfigError, MeshError, OutcomeUnknown, Refused, Unreachable
+from mesh.errors import ConfigError, MeshError, Refused, Unreachable
 from mesh.model.agent_tls import AgentRole, AgentTrust
 from mesh.model.query import QueryResultT
 
@@ -87,10 +87,10 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
     if token.role != role:
         raise ConfigError(f"join_token: the token is for a {token.role}, but this agent is a {role}")
     if saved.chain_pem:
-        # Earlier releases stored no seeds. The token has the servers' hosts, though not their gossip ports.
+        # The stored identity may have no seeds. The token has the servers' hosts, though not their gossip ports.
         guessed = tuple(join_address((host, config.ports.serf_lan)) for host, _ in token.servers)
         return _as_member(config, saved.seeds or guessed)
-    backoff, hint = Backoff(RETRY_S_MIN, RETRY_S_MAX, runtime.random_source("join-token")), ""
+    backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, runtime.random_source("join-token"))
     others: tuple[Address, ...] = ()
     while True:
         for server in dict.fromkeys((*token.servers, *others)):
@@ -100,10 +100,8 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
                     return _apply_link_response(config, saved, replace(response, seeds=seeds))
                 return _apply_join_response(config, saved, response)
             except Refused as error:
-                raise ConfigError(f"join_token: the cluster rejected this agent: {error}{hint}") from error
+                raise ConfigError(f"join_token: the cluster rejected this agent: {error}") from error
             except MeshError as error:
-                if isinstance(error, OutcomeUnknown):
-                    hint = "; an earlier attempt got no response, and servers before 0.4 count it as a use"
                 _LOG.warning("joining with the join token through %s failed: %s; retrying", join_address(server), error)
         others = await configured_servers(config, token)
         await backoff.sleep()
@@ -154,7 +152,6 @@ async def call_with_token(
         find=lambda _: None,
         key_folder=key_folder,
     )
-    port.speaks_plain = lambda: False
     pool = RpcPool(runtime.random_source("join"), tls=port)
     outcome: QueryResultT | MeshError
     async with trio.open_nursery() as nursery:

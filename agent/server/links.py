@@ -19,15 +19,25 @@ from agent.cluster.gossip.servers import (
     TLS_TAG,
     ServerList,
     ServerMember,
+    release_problem,
     retention_s,
 )
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, LinkCall, LinkRelayCall, LinkResponse, MembersCall
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.system.gate import WAKE_UPS, GatedEvent
+from agent.system.logs.repeats import RepeatedLog
 from mesh.errors import MeshError, Refused
 from mesh.gossip.config import GossipConfig
-from mesh.gossip.events import GossipEvent, MemberEvent, MemberFailed, MemberJoined, MemberReaped, UserEventReceived
+from mesh.gossip.events import (
+    GossipEvent,
+    MemberEvent,
+    MemberFailed,
+    MemberJoined,
+    MemberReaped,
+    MemberRejected,
+    MemberUpdated,
+    UserEventReceived,
+)
 from mesh.gossip.links import Heartbeat, LinkTable, is_linked, merge_members
 from mesh.gossip.members import Member
 from mesh.gossip.serf_messages import encode_tags
@@ -76,6 +86,7 @@ class LinkServer:
         self._in_use = trio.Event()
         self._unsent: dict[str, dict[str, Heartbeat]] = {}  # by the receiving server's ID, and by member
         self._sending: set[str] = set()
+        self._repeats = RepeatedLog(_LOG)
 
     def members(self) -> tuple[Member, ...]:
         """Return all members of the datacenter, sorted by name."""
@@ -88,6 +99,9 @@ class LinkServer:
             self._events.append((trio.current_time(), event))
             self._event_count += 1
             self._wake()
+        elif isinstance(event, MemberRejected):
+            if (linked := self._table.member(event.member.name)) and linked.status == "alive":
+                return
         elif isinstance(event, MemberEvent):
             member = event.member
             self._record(event)
@@ -118,13 +132,16 @@ class LinkServer:
         heartbeat = call.heartbeat
         # A caller without a certificate has the agent name "*". It needs the servers in order to obtain one.
         if call.asker.agent != heartbeat.member.name or not is_node_name(call.asker.agent):
+            if is_node_name(heartbeat.member.name):
+                self._require_recent(heartbeat.member)
             servers = (
                 replace(one, tags={name: one.tags[name] for name in _PUBLIC_TAGS if name in one.tags})
                 for one in self._server_list
             )
             return LinkResponse(is_member=False, servers=tuple(servers), has_leader=self._has_leader())
         self._require_valid(heartbeat)
-        self._table.receive(heartbeat, trio.current_time())
+        if reason := self._receive(heartbeat):
+            raise Refused(reason)
         self._spread(heartbeat)
         if (call.servers_digest, call.server_run, call.event_count) == (self._digest, self._run_id, self._event_count):
             with trio.move_on_after(min(self._table.interval_s, max(0.0, call.hold_s))):
@@ -141,6 +158,25 @@ class LinkServer:
             server_run=self._run_id,
             event_count=self._event_count,
         )
+
+    def _require_recent(self, member: Member) -> None:
+        """Reject a caller that is too old. Nothing is recorded, because no certificate proves its name."""
+        encode_tags(member.tags)  # enforces their size
+        if reason := release_problem(member.name, member.tags):
+            self._repeats.warning("too old", "rejected a linked agent: %s", reason)
+            raise Refused(reason)
+
+    def _receive(self, heartbeat: Heartbeat) -> str:
+        """Apply a heartbeat, or return the reason to reject it. A rejected member fails for lack of heartbeats."""
+        member = heartbeat.member
+        if reason := release_problem(member.name, member.tags):
+            if member.status == "alive":
+                self._on_event(MemberRejected(member, reason))
+            return reason
+        self._table.receive(heartbeat, trio.current_time())
+        if member.status == "alive":  # the table reports no change if the member returns before it has failed
+            self._servers.rejected.handle_event(MemberUpdated(member))
+        return ""
 
     def _require_valid(self, heartbeat: Heartbeat) -> None:
         member, datacenter = heartbeat.member, self._servers.datacenter
@@ -167,7 +203,7 @@ class LinkServer:
         if call.asker.agent:
             raise Refused("only a server with a certificate may relay heartbeats")
         for heartbeat in call.heartbeats:
-            self._table.receive(heartbeat, trio.current_time())
+            self._receive(heartbeat)  # a server of PREVIOUS also relays those of members that are too old
         self._flush()
 
     async def handle_members(self, call: MembersCall) -> tuple[Member, ...]:
@@ -235,7 +271,7 @@ class LinkServer:
             _LOG.debug("cannot relay heartbeats to %s: %s", server.name, error)
             # A live member sends another heartbeat, whereas a lost leave would look like a failure.
             left = {name: one for name, one in batch.items() if one.member.status == "left"}
-            if left and server.alive and not is_unknown_to_server(error):
+            if left and server.alive:
                 self._unsent[server.node_id] = left | self._unsent.get(server.node_id, {})
         finally:
             self._sending.discard(server.node_id)

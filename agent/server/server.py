@@ -408,7 +408,6 @@ class ServerCluster(Cluster):
         self.watches.tell((ACL_PERMISSIONS,), self.host_token.check_soon)
         self.backend.is_closed = lambda: self.port.is_closed
         self._remote.trusts = self._trusts_datacenter
-        self.port.speaks_plain = lambda: False
         self._trust = LocalTrust(
             self.servers,
             self._pool,

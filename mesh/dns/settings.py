@@ -1,4 +1,4 @@
-"""The settings of the DNS interface, with Consul's defaults."""
+"""The settings of the DNS interface, with Consul's defaults except for `use_cache`."""
 
 from functools import cached_property
 from typing import Literal
@@ -20,7 +20,8 @@ class DnsSettings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     recursor_timeout_s: float = 2.0
     allow_stale: bool = True
     max_stale_s: float = 87_600 * 3600.0
-    use_cache: bool = False  # answer lookups, also in the HTTP API, from their last results while no server does
+    use_cache: bool = True  # answer lookups, also in the HTTP API, from their last results while no server does
+    sets_use_cache: bool = False  # only then does it take precedence over `allow_stale` and `max_stale_s`
     node_ttl_s: float = 0.0
     service_ttl_s: dict[str, float] = {}
     only_passing: bool = False

@@ -2,7 +2,6 @@
 
 import random
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 from ipaddress import ip_address
 
 import msgspec
@@ -25,7 +24,7 @@ from mesh.dns.records import (
     parse_address,
 )
 from mesh.dns.settings import NAME_KINDS, DnsSettings
-from mesh.errors import MeshError, UnknownDatacenter
+from mesh.errors import UnknownDatacenter
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import remote_label
 from mesh.model.duration import parse_duration_ns
@@ -206,8 +205,7 @@ class _Lookup(msgspec.Struct, frozen=True):
             case (name,):
                 if name == self.asked.datacenter or name in (yield from yield_query(DatacentersQuery())):
                     return True
-                with suppress(MeshError):  # older servers reject the query, and have no peers
-                    return bool((yield from yield_query(ListImportedServices(name))))
+                return bool((yield from yield_query(ListImportedServices(name))))
         return False
 
     def _records_for_name(self, kind: str, names: Sequence[str]) -> Steps[tuple[Item, ...]]:

@@ -36,6 +36,13 @@ class MemberReaped(msgspec.Struct, frozen=True):
     member: Member
 
 
+class MemberRejected(msgspec.Struct, frozen=True):
+    """A live node did not pass the rule `admit_member`, and is no member. The event may be repeated."""
+
+    member: Member
+    reason: str
+
+
 class NameConflicted(msgspec.Struct, frozen=True):
     """Another node at `address`:`port` claimed the name of `member`, and the claim was rejected."""
 
@@ -63,4 +70,4 @@ class QueryReceived(msgspec.Struct, frozen=True):
 
 
 MemberEvent = MemberJoined | MemberUpdated | MemberFailed | MemberLeft | MemberReaped
-GossipEvent = MemberEvent | NameConflicted | UserEventReceived | QueryReceived
+GossipEvent = MemberEvent | MemberRejected | NameConflicted | UserEventReceived | QueryReceived

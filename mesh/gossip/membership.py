@@ -45,6 +45,8 @@ class MembershipObserver(Protocol):
     """Callbacks for membership changes. They run synchronously, inside the call that caused the change."""
 
     def admits(self, name: str, host: str, meta: bytes) -> bool: ...
+    def rejection_of(self, name: str, meta: bytes) -> str: ...
+    def node_rejected(self, alive: Alive, reason: str) -> None: ...
     def is_same_node(self, old_meta: bytes, new_meta: bytes) -> bool: ...
     def node_joined(self, record: NodeRecord, now: float) -> None: ...
     def node_updated(self, record: NodeRecord) -> None: ...
@@ -165,6 +167,9 @@ class Membership:
         changed = record is None or record.host != host or record.meta != alive.meta
         if changed and not self._observer.admits(alive.node, host, alive.meta):
             return
+        if changed and (reason := self._observer.rejection_of(alive.node, alive.meta)):
+            self._reject(record, alive, reason, now)
+            return
         if record is None:
             if len(self.records) >= NODES_MAX:
                 return
@@ -191,6 +196,21 @@ class Membership:
             self._observer.node_joined(record, now)
         elif (record.endpoint, record.meta, record.versions) != before:
             self._observer.node_updated(record)
+
+    def _reject(self, record: NodeRecord | None, alive: Alive, reason: str, now: float) -> None:
+        """Report a rejected node, unless the message is outdated or claims the name of another live node.
+
+        A member that has restarted with rejected tags still acknowledges probes, so it is marked as dead here. That is
+        not broadcast, because the node would refute it to the members that admit it.
+        """
+        if record is not None:
+            is_other_node = record.is_live and record.endpoint != (host_of(alive.address), alive.port)
+            if is_other_node or alive.incarnation <= record.incarnation:
+                return
+            if record.is_live:
+                record.incarnation = record.dead_incarnation = alive.incarnation
+                self._depart(record, Dead(alive.incarnation, record.name, self.local.name), now)
+        self._observer.node_rejected(alive, reason)
 
     def apply_suspect(self, suspect: Suspect, now: float) -> None:
         """Update the member table from a message that reports a node as suspected of failure.

@@ -20,7 +20,7 @@ from mesh.gossip.awareness import Awareness
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.coordinates import CoordinateLearner, decode_coordinate, encode_coordinate
 from mesh.gossip.dissemination import Dissemination
-from mesh.gossip.events import NameConflicted
+from mesh.gossip.events import MemberRejected, NameConflicted
 from mesh.gossip.fields import address_of, host_of
 from mesh.gossip.internal_queries import InternalQueries, KeepKeys, skip_saving
 from mesh.gossip.keyring import Keyring
@@ -74,10 +74,15 @@ _SETTLE_INTERVALS = (2.0, 5.0, 10.0)
 _SUMMARIES = 3
 
 
+def _entry_at(message: PushPull, host: str) -> NodeStateEntry | None:
+    return next((entry for entry in message.nodes if host_of(entry.address) == host), None)
+
+
 class GossipNode:
     """The gossip state machine, which combines SWIM membership, probing, dissemination and the Serf layer.
 
-    `address` is an IP address. `admit` can reject members, and `retention` sets how long departed members are kept.
+    `address` is an IP address. `admit` rejects the members of another pool, and any join that includes one.
+    `admit_member` rejects only the member itself. `retention` sets how long departed members are kept.
     `queries` sends and answers queries. `keep_keys` is called to save the keys after each keyring change. `clocks` are
     the Lamport times saved before a restart. Tags that encode to more than 512 bytes raise LimitExceeded.
     """
@@ -94,6 +99,7 @@ class GossipNode:
         rng: random.Random,
         incarnation: int = 1,
         admit: AdmissionRule = admit_all,
+        admit_member: AdmissionRule = admit_all,
         retention: RetentionRule = keep_as_configured,
         keep_keys: KeepKeys = skip_saving,
         clocks: Clocks = _NEW_CLOCKS,
@@ -104,6 +110,7 @@ class GossipNode:
         self._rng = rng
         self._admission = Admission(config)
         self._admit = admit
+        self._admit_member = admit_member
         self._codec = PacketCodec(
             keyring=keyring, label=config.label, accepts_plain=config.accepts_plain, sends_plain=config.sends_plain
         )
@@ -247,6 +254,10 @@ class GossipNode:
                 if problem:
                     self.note("not-admitted", f"{source_host} may not join: {problem}")
                     return self.refusal(problem)
+                # A sender behind NAT has another address. Mesh lists its own entry first, but memberlist need not.
+                sender = _entry_at(message, source_host) or next(iter(message.nodes), None)
+                if problem := self._reject_sender(sender, now):
+                    return self.refusal(problem)
                 # Respond with the state before the merge, so that the peer sees and can refute accusations against it.
                 response = self._push_pull_response(message)
                 self._merge(message, source_host, now)
@@ -285,7 +296,7 @@ class GossipNode:
         Return "" on success, or the reason why it was rejected. If `ignore_history` is true, skip past user events.
         """
         self._now = now
-        problem = self._inadmissible_member(message)
+        problem = self._inadmissible_member(message) or self._reject_sender(_entry_at(message, source_host), now)
         if not problem:
             self._merge(message, source_host, now, ignore_history=ignore_history)
             if message.digest and message.nodes and message.digest != self._membership.digest():
@@ -418,6 +429,15 @@ class GossipNode:
             self.note("not-admitted", f"rejected member {name} at {host}: {problem}")
         return not problem
 
+    def rejection_of(self, name: str, meta: bytes) -> str:
+        return "" if self._admit_member is admit_all else self._admit_member(name, decode_tags(meta))
+
+    def node_rejected(self, alive: Alive, reason: str) -> None:
+        self.counters["not-admitted"] += 1
+        tags = decode_tags(alive.meta)
+        member = Member(alive.node, host_of(alive.address), alive.port, tags, "alive", *alive.versions)
+        self._emit(MemberRejected(member, reason))
+
     def is_same_node(self, old_meta: bytes, new_meta: bytes) -> bool:
         identity = decode_tags(old_meta).get(IDENTITY_TAG)
         return bool(identity) and identity == decode_tags(new_meta).get(IDENTITY_TAG)
@@ -542,6 +562,14 @@ class GossipNode:
                     if problem:
                         return problem
         return ""
+
+    def _reject_sender(self, sender: NodeStateEntry | None, now: float) -> str:
+        """Reject the sender of a push-pull if it does not pass `admit_member`. Return the reason, or ""."""
+        if sender is None or sender.state != NodeState.ALIVE:
+            return ""
+        if reason := self.rejection_of(sender.name, sender.meta):
+            self._membership.merge((sender,), now)
+        return reason
 
     def _stream_bytes(self, message: PushPull | Ping | Ack | StreamError) -> bytes:
         keyring = None if self._config.sends_plain else self._keyring

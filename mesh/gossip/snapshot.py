@@ -14,7 +14,7 @@ class Snapshot(msgspec.Struct, frozen=True):
 
     peers: Mapping[str, str] = {}
     clocks: Clocks = Clocks()
-    servers: Mapping[str, str] = {}  # also the failed ones; Serf and earlier releases ignore their lines
+    servers: Mapping[str, str] = {}  # also the failed ones; Serf ignores their lines
 
 
 def encode_snapshot(snapshot: Snapshot) -> str:

@@ -66,7 +66,7 @@ class Report(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
 class Request(msgspec.Struct, frozen=True, array_like=True):
     """A change to the subscriptions of a stream. `unsubscribe` holds topic IDs, and is applied first.
 
-    `node` names an agent whose certificate does not. Servers before 0.6.0 ignore it, and never ask for a `report`.
+    `node` names an agent whose certificate does not.
     """
 
     number: int

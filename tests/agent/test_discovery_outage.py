@@ -1,4 +1,4 @@
-"""Whole agents on a simulated clock: with `use_cache`, lookups outlive the servers."""
+"""Whole agents on a simulated clock: lookups outlive the servers."""
 
 import json
 import signal
@@ -12,7 +12,6 @@ import pytest
 import trio
 
 from agent.app import run_agent
-from agent.cluster.state import cache_origin
 from agent.cluster.state.backends.remote import RemoteBackend
 from agent.cluster.state.last_known import FILE, PATIENCE_S
 from agent.common.config import AgentConfig
@@ -107,7 +106,7 @@ class World:
 
     async def add_client(self, name, down_policy="extend-cache", **dns_settings):
         acl = Acl(down_policy=down_policy, tokens=AclTokens(dns=self.token))
-        settings = DnsSettings(**{"use_cache": True, **dns_settings})
+        settings = DnsSettings(**dns_settings)
         client = Agent(self, name, start_join=(self.server.gossip,), acl=acl, dns=settings)
         await client.start()
         client.settings |= {"start_join": (), "retry_join": (self.server.gossip,)}
@@ -186,7 +185,7 @@ async def test_lookups_are_answered_promptly_and_marked_also_after_a_restart(aut
 
 async def test_a_client_and_a_server_answer_while_there_is_no_leader(autojump_clock, world):
     client = await world.start()
-    settings = {"acl": Acl(enabled=True, default_policy="deny"), "dns": DnsSettings(use_cache=True)}
+    settings = {"acl": Acl(enabled=True, default_policy="deny")}
     survivor = Agent(world, "survivor", server=True, retry_join=(world.server.gossip,), **settings)
     await survivor.start()
     await trio.sleep(40)
@@ -329,23 +328,6 @@ async def test_a_former_primary_is_named_for_at_most_a_minute_unless_the_operato
     assert ids(await client.get(DB)) == ["own", "primary"]
 
 
-@pytest.mark.parametrize(("is_upgraded", "sets_limit"), [(True, False), (True, True), (False, False)])
-async def test_a_host_that_had_the_cache_before_its_upgrade_keeps_answering_by_tag(
-    autojump_clock, world, is_upgraded, sets_limit
-):
-    client = await world.start()
-    await client.stop()
-    if is_upgraded:
-        (client.folder / cache_origin.FILE).unlink()
-    client.settings["sets_tag_cache_max_age"] = sets_limit
-    await client.start()
-    await client.restart()
-    await trio.sleep(5)
-    assert await client.resolve("primary.db.service") == 1
-    await world.lose_server(90)
-    assert await client.resolve("primary.db.service") == (1 if is_upgraded and not sets_limit else None)
-
-
 async def test_a_watch_follows_local_changes_and_failed_hosts_and_its_index_only_grows(autojump_clock, world):
     client = await world.start()
     other = await world.add_client("other")
@@ -437,7 +419,7 @@ async def test_watches_of_different_forms_of_one_service_do_not_wake_each_other(
 
 async def test_a_server_that_restarts_without_a_leader_still_enforces_acls(autojump_clock, world):
     await world.start()
-    settings = {"acl": Acl(enabled=True, default_policy="deny"), "dns": DnsSettings(use_cache=True)}
+    settings = {"acl": Acl(enabled=True, default_policy="deny")}
     survivor = Agent(world, "survivor", server=True, retry_join=(world.server.gossip,), **settings)
     await survivor.start()
     await trio.sleep(40)

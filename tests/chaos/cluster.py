@@ -229,7 +229,7 @@ class SecuredCluster(Cluster):
     def create(self) -> None:
         """Start the first server, and join the other hosts. Everyone may read the catalog, for DNS."""
         first, *others = self.servers
-        # As after an upgrade from 0.4.0, any host may add any service.
+        # With a shared credential, any host may add any service.
         printed = first.set_up("init", "-shared-credential")
         self.token = (first.config_dir / "operator/token").read_text().strip()
         further = first.set_up("join-token", "create", "-command", "-role", "server", "-uses", str(len(others)))

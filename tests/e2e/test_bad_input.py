@@ -75,6 +75,8 @@ def targets(world) -> dict[str, Target]:
         return sock
 
     request = b"PUT /v1/kv/x HTTP/1.1\r\nHost: a\r\nContent-Length: 30\r\n\r\nabc"
+    server_id = json.loads(server.get("/v1/agent/self"))["Config"]["NodeID"]
+    raft_hello = preface(Purpose.RAFT) + message_frame(Hello("stranger", server_id))
     huge_head = b"GET / HTTP/1.1\r\nHost: a\r\nX: " + b"x" * 200_000
     return {
         "gossip": Target(at(server.address, SERF_PORT), b"\x06\x00\x00\x00\x05abc", b"\x06\xff\xff\xff\xff" * 100, 160,
@@ -82,8 +84,8 @@ def targets(world) -> dict[str, Target]:
         "rpc calls": Target(at(server.address, RPC_PORT), preface(Purpose.CALLS) + message_frame(Call(1, b"x" * 40)),
                             preface(Purpose.CALLS) + b"\xff" * 4, 130, ("mesh_rpc_connections_malformed",),
                             "mesh_rpc_connections_refused"),
-        "rpc raft": Target(at(server.address, RPC_PORT), preface(Purpose.RAFT) + message_frame(Hello("stranger")),
-                           preface(Purpose.RAFT) + message_frame(Hello("stranger")) + b"\xff" * 4, 130,
+        "rpc raft": Target(at(server.address, RPC_PORT), raft_hello,
+                           raft_hello + b"\xff" * 4, 130,
                            ("mesh_rpc_connections_malformed",), "mesh_rpc_connections_refused"),
         "http": Target(at(server.address, HTTP_PORT), request, huge_head, 230,
                        ("consul_http_malformed",), "consul_http_refused"),

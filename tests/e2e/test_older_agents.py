@@ -1,23 +1,21 @@
-"""Real agents of earlier releases beside current servers: restrictions, dry runs, the cluster's defaults, traffic."""
+"""Real agents beside current servers: those of the previous release are members, and older ones are rejected."""
 
 import json
-import threading
-from contextlib import ExitStack, closing, suppress
-from http.client import HTTPConnection, HTTPException
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
+from contextlib import ExitStack
 
 import pytest
 
-from tests.e2e.commands import run_mesh
+from mesh.agent_levels import PREVIOUS
 from tests.support.agents.processes import _ROOT, AgentProcess, wait_until
 from tests.support.host.needs import needs_history
-from tests.support.resources.restrictions import RESTRICTIONS
-from tests.tools.record_release import checkout
+from tests.tools.record_release import RELEASES, checkout
 
 pytestmark = [pytest.mark.extended, needs_history]
 
-LIMIT = RESTRICTIONS["proxy-defaults:Config.max_request_body_bytes"]
-NEW_CLUSTER = '-hcl=connect { initial_protocol = "auto" }'
+TOO_OLD, ACCEPTED = RELEASES[-2:]
+SERVER = "-server", "-bootstrap"
+LINKED = "-hcl=use_gossip = false"
+ALIVE = 1
 
 
 @pytest.fixture
@@ -30,148 +28,107 @@ def start(tmp_path):
             agent.start()
             stack.callback(agent.kill_workers)
             stack.callback(agent.kill)
-            agent.wait_ready()
+            wait_until(agent.members, why=agent.log.read_text)
             return agent
 
         yield started
 
 
-def upgrade(agent):
+def restart(agent, release=""):
     agent.kill()
-    agent.run_from(_ROOT)
+    agent.run_from(checkout(release) if release else _ROOT)
     agent.start()
-    agent.wait_ready()
+    wait_until(agent.members, why=agent.log.read_text)
 
 
-def rejection(agent, manifest, query=""):
-    status, body = agent.request("PUT", f"/v1/resources{query}", json.dumps(manifest).encode())
-    return "" if status == 200 else f"{status} {body.decode()}"
+def alive(agent, query=""):
+    members = json.loads(agent.get(f"/v1/agent/members{query}") or b"[]")
+    return {member["Name"] for member in members if member["Status"] == ALIVE}
 
 
-def protocol(agent):
-    return json.loads(agent.get("/v1/discovery-chain/api"))["Chain"]["Protocol"]
+def names_the_fix(text, subject):
+    return any(subject in line and f"install {PREVIOUS.name} on" in line for line in text.splitlines())
 
 
-def test_each_restriction_is_rejected_by_name_beside_0_3_0_and_a_dry_run_predicts_it(start):
-    server = start("s1", "-server", "-bootstrap")
-    old = start("old", f"-retry-join={server.gossip_address}", release="17cc1e85")
-    wait_until(lambda: len(server.members()) == 2)
-    server.put("/v1/config", {"Kind": "service-defaults", "Name": "api", "Protocol": "http"})
-    for name, manifest in RESTRICTIONS.items():
-        predicted = rejection(server, manifest, "?dry-run")
-        assert name.partition(":")[2] in predicted
-        assert "upgrade old " in predicted
-        assert rejection(server, manifest) == predicted
-    assert b"upgrade old " in old.request("PUT", "/v1/config", json.dumps(LIMIT).encode())[1]
-    upgrade(old)
-    wait_until(lambda: not rejection(old, LIMIT, "?dry-run"))
-    assert rejection(old, LIMIT) == ""
+def wait_for_reason(subject, *agents):
+    for agent in agents:
+        wait_until(lambda agent=agent: names_the_fix(agent.log.read_text(), subject), why=agent.log.read_text)
 
 
-def test_the_primary_rejects_what_an_agent_of_a_secondary_would_ignore(start):
-    primary = start("s1", "-server", "-bootstrap")
+def start_secondary(start, primary, release):
     joins = f"-retry-join-wan={primary.address}", "-retry-interval-wan=250ms", '-hcl=primary_datacenter = "dc1"'
-    secondary = start("s2", "-server", "-bootstrap", "-datacenter=dc2", *joins, release="2151a103")
-    client = start("c2", "-datacenter=dc2", f"-retry-join={secondary.gossip_address}", release="17cc1e85")
-    wait_until(lambda: "the servers of the datacenter dc2" in rejection(primary, LIMIT, "?dry-run"))
-    upgrade(secondary)
-    wait_until(lambda: "the agents of the datacenter dc2" in rejection(primary, LIMIT, "?dry-run"))
-    assert rejection(primary, LIMIT) == rejection(primary, LIMIT, "?dry-run")
-    assert "upgrade c2 " in rejection(primary, LIMIT, "?dry-run&dc=dc2")
-    upgrade(client)
-    wait_until(lambda: not rejection(primary, LIMIT))
-    wait_until(lambda: b"max_request_body_bytes" in secondary.get("/v1/config/proxy-defaults/global"))
+    return start("s2", *SERVER, "-datacenter=dc2", *joins, release=release)
 
 
-def test_the_primarys_defaults_neither_stop_an_older_secondary_nor_change_one_with_its_own(start):
-    primary = start("s1", "-server", "-bootstrap", NEW_CLUSTER)
-    joins = f"-retry-join-wan={primary.address}", "-retry-interval-wan=250ms", '-hcl=primary_datacenter = "dc1"'
-    secondary = start("s2", "-server", "-bootstrap", "-datacenter=dc2", *joins, release="2151a103")
-
-    def replicate(name):
-        primary.put("/v1/config", {"Kind": "service-defaults", "Name": name})
-        wait_until(lambda: secondary.get(f"/v1/config/service-defaults/{name}"), why=secondary.log.read_text)
-
-    replicate("before")
-    secondary.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"bind_port": 0}})
-    upgrade(secondary)
-    wait_until(lambda: not rejection(primary, LIMIT, "?dry-run"))
-    replicate("after")
-    assert protocol(secondary) == "tcp"
-    assert secondary.request("DELETE", "/v1/config/proxy-defaults/global")[0] == 200
-    wait_until(lambda: secondary.get("/v1/config/cluster-defaults/global"))
-    secondary.put("/v1/config", LIMIT)
-    assert protocol(secondary) == "auto"
+def replicate(primary, secondary, name):
+    primary.put("/v1/config", {"Kind": "service-defaults", "Name": name})
+    wait_until(lambda: secondary.get(f"/v1/config/service-defaults/{name}"), why=secondary.log.read_text)
 
 
-def test_a_cluster_of_0_4_0_keeps_its_defaults_once_its_servers_are_upgraded(start):
-    server = start("s1", "-server", "-bootstrap", NEW_CLUSTER, release="2151a103")
-    client = start("c1", f"-retry-join={server.gossip_address}", release="2151a103")
-    wait_until(lambda: protocol(server) == "auto")
-    upgrade(server)
-    wait_until(lambda: server.get("/v1/config/cluster-defaults/global"))
-    wait_until(lambda: "upgrade c1 " in run_mesh(server, "defaults").output)
-    assert "after:  Config.avoid_unhealthy_instances True" in run_mesh(server, "defaults").output
-    assert "upgrade c1 " in run_mesh(server, "defaults", "-update", status=1).output
-    client.register("api", 8080, sidecar_port=21000)
-
-    def older_sidecars_config():
-        return json.loads(client.get("/v1/agent/service/api-sidecar-proxy"))["Proxy"].get("Config")
-
-    defaults = {"protocol": "auto", "hide_error_details": True}
-    assert rejection(server, LIMIT) == ""  # 0.4.0 enforces it
-    wait_until(lambda: older_sidecars_config() == defaults | LIMIT["Config"], why=older_sidecars_config)
-    assert server.request("DELETE", "/v1/config/proxy-defaults/global")[0] == 200
-    wait_until(lambda: older_sidecars_config() == defaults, why=older_sidecars_config)
-    assert protocol(server) == "auto"
+@pytest.mark.parametrize("is_linked", [False, True], ids=["gossip", "linked"])
+def test_a_client_that_is_too_old_is_rejected_by_name_until_it_has_the_previous_release(start, is_linked):
+    server = start("s1", *SERVER)
+    server.wait_ready()
+    old = start("old", f"-retry-join={server.address}", *([LINKED] if is_linked else []), release=TOO_OLD)
+    wait_for_reason("old runs Mesh ", server, old)
+    assert alive(server) == {"s1"}
+    restart(old, ACCEPTED)
+    old.wait_ready()
+    wait_until(lambda: alive(server) == {"s1", "old"})
 
 
-class RespondsFirst(BaseHTTPRequestHandler):
-    """An application that responds with the request's path before it reads the body."""
-
-    protocol_version = "HTTP/1.1"
-
-    def do_POST(self):
-        self.wfile.write(f"HTTP/1.1 202 Accepted\r\nContent-Length: {len(self.path)}\r\n\r\n{self.path}".encode())
-        self.rfile.read(int(self.headers["Content-Length"]))
-
-
-def test_an_early_response_passes_between_current_sidecars_and_those_of_0_4_0(start):
-    server = start("s1", "-server", "-bootstrap", NEW_CLUSTER)
-    old = start("old", f"-retry-join={server.gossip_address}", release="2151a103")
-    wait_until(lambda: protocol(server) == "auto")
-
-    def post(agent, path, size):
-        with closing(HTTPConnection(agent.address, 9191, timeout=10)) as client, suppress(OSError, HTTPException):
-            client.request("POST", path, headers={"Content-Length": str(size)})
-            response = client.getresponse()
-            return response.status, response.read().decode()
-
-    with ExitStack() as stack:
-        for agent, name, other in ((server, "new", "old"), (old, "old", "new")):
-            app = stack.enter_context(ThreadingHTTPServer((agent.address, 8080), RespondsFirst))
-            threading.Thread(target=app.serve_forever, daemon=True).start()
-            stack.callback(app.shutdown)
-            server.intend(name, other, "allow")
-            agent.register(name, 8080, sidecar_port=21000, upstreams={other: 9191})
-        for agent in (server, old):
-            wait_until(lambda agent=agent: post(agent, "/", 0) == (202, "/"))
-            for size in (4, 0, 1_000_000, 0):
-                assert post(agent, f"/{size}", size) == (202, f"/{size}")
+def test_a_join_in_either_direction_fails_with_the_reason(start):
+    server, old = start("s1", *SERVER), start("old", release=TOO_OLD)
+    for agent, other in ((old, server), (server, old)):
+        status, body = agent.request("PUT", f"/v1/agent/join/{other.gossip_address}")
+        assert status != 200
+        assert names_the_fix(body.decode(), "old runs Mesh ")
+    assert alive(server) == {"s1"}
 
 
-def test_a_new_cluster_keeps_its_defaults_and_another_adopts_them_after_a_preview(start):
-    new, other = start("new", "-server", "-bootstrap", NEW_CLUSTER), start("other", "-server", "-bootstrap")
-    wait_until(lambda: protocol(new) == "auto")
-    for server in (new, other):
-        server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"hide_error_details": False}})
-    assert protocol(new) == "auto"
-    assert new.request("DELETE", "/v1/config/proxy-defaults/global")[0] == 200
-    assert protocol(new) == "auto"
+def test_an_old_client_that_joins_through_the_previous_release_gets_nothing_and_locks_nobody_out(start):
+    server = start("s1", *SERVER)
+    client = start("c1", f"-retry-join={server.gossip_address}", release=ACCEPTED)
+    old = start("old", f"-retry-join={client.gossip_address}", release=ACCEPTED)
+    wait_until(lambda: json.loads(old.get("/v1/agent/self"))["Stats"]["certificate"], why=old.log.read_text)
 
-    preview = run_mesh(other, "defaults").output
-    assert "after:  Config.protocol auto" in preview
-    assert "Config.hide_error_details" not in preview  # the cluster's own setting stays
-    assert protocol(other) == "tcp"
-    run_mesh(other, "defaults", "-update")
-    assert protocol(other) == "auto"
+    def is_rejected():
+        return names_the_fix(old.request("PUT", "/v1/kv/a", b"x")[1].decode(), "old runs Mesh ")
+
+    restart(old, TOO_OLD)
+    wait_until(is_rejected, why=server.log.read_text)
+    wait_for_reason("old runs Mesh ", server)
+    assert alive(server) == {"s1", "c1"}
+
+    restart(server)
+    wait_until(lambda: alive(client) == {"s1", "c1", "old"})
+    server.put(f"/v1/agent/join/{client.gossip_address}", None)
+    client.put(f"/v1/agent/join/{server.gossip_address}", None)
+    client.wait_ready()
+    wait_until(is_rejected, why=server.log.read_text)
+
+    restart(old, ACCEPTED)
+    old.wait_ready()
+    assert alive(server) == {"s1", "c1", "old"}
+
+
+def test_a_secondary_that_is_too_old_is_rejected_until_it_has_the_previous_release(start):
+    primary = start("s1", *SERVER)
+    primary.wait_ready()
+    secondary = start_secondary(start, primary, TOO_OLD)
+    wait_for_reason("s2.dc2 runs Mesh ", primary, secondary)
+    assert alive(primary, "?wan=1") == {"s1.dc1"}
+    restart(secondary, ACCEPTED)
+    replicate(primary, secondary, "web")
+
+
+def test_a_secondary_gets_no_entries_while_one_of_its_agents_is_too_old(start):
+    primary = start("s1", *SERVER)
+    primary.wait_ready()
+    secondary = start_secondary(start, primary, ACCEPTED)
+    replicate(primary, secondary, "before")
+    old = start("old", "-datacenter=dc2", f"-retry-join={secondary.gossip_address}", release=TOO_OLD)
+    wait_for_reason("datacenter dc2 has agents", primary, secondary)
+    assert secondary.request("PUT", "/v1/kv/a?dc=dc1", b"x")[0] == 200
+    restart(old, ACCEPTED)
+    replicate(primary, secondary, "after")

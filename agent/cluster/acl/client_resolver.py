@@ -25,13 +25,10 @@ _UNREACHABLE = (Unreachable, NoLeader, OutcomeUnknown)
 
 
 class Servers(Protocol):
-    """The RPC calls that a client agent needs to resolve ACL tokens.
-
-    `may_judge` is true if the server that the agent currently uses runs a version that supports ACLs.
-    """
+    """The RPC calls that a client agent needs to resolve ACL tokens."""
 
     @property
-    def may_judge(self) -> bool: ...
+    def has_server(self) -> bool: ...
 
     async def read(self, query: GetAclMode, options: ReadOptions) -> IndexedResult[AclMode]: ...
 
@@ -146,7 +143,7 @@ class ClientResolver:
             except MeshError as error:
                 _LOG.debug("watching for ACL changes failed: %s", error)
                 self._follows_mode = False
-                if not self._mode_known.is_set() and (self._saved.mode == "off" or not self._servers.may_judge):
+                if not self._mode_known.is_set() and (self._saved.mode == "off" or not self._servers.has_server):
                     self._mode = "off"
                     self._mode_known.set()
                 self.changes.tell()  # the down policy applies now

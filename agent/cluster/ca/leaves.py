@@ -84,16 +84,13 @@ EXPIRED_FILES_S = 600.0  # after the start, an expired leaf that nothing has use
 RENEWED_AT_ONCE = 16  # concurrent renewals; the leader rejects CSRs that would queue for over 0.5 s
 
 
-class _LeafState(msgspec.Struct, frozen=True, kw_only=True):
-    is_withdrawn: bool = False
-
-
-class Leaf(_LeafState, frozen=True):
+class Leaf(msgspec.Struct, frozen=True):
     """A service's current certificate and key. `certificate_pem` has the leaf first, then intermediates."""
 
     certificate_pem: str
     private_key_pem: str
     issued: IssuedLeaf
+    is_withdrawn: bool = False
 
     def __repr__(self) -> str:
         """Return a representation that leaves out the private key."""
@@ -606,7 +603,6 @@ class LeafManager:
         if not reason:
             try:
                 issued = await self._backend.on_behalf(declaration.token).sign_leaf(csr_der, *wanted)
-                reason = "" if stated_in(issued) == wanted else "a server is too old to issue it; upgrade all servers"
             except _DENIALS as error:
                 reason = str(error)
         if not reason:

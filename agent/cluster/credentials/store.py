@@ -96,7 +96,7 @@ class Credentials:
     def _new_resolver(self, proxy: _Proxy, use: Use) -> Resolver:
         resolver = Resolver(use, self._context, partial(self._notify, use.proxy_id))
         for other, former in proxy.resolvers.items():
-            if other._replace(author=use.author) == use:  # as after a new token, or an upgrade from 0.8.0
+            if other._replace(author=use.author) == use:  # as after a new token
                 resolver.continue_from(former)
         return resolver
 

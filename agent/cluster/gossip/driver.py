@@ -16,7 +16,7 @@ import trio
 from agent.cluster.gossip.servers import JOIN_TOKEN_ADVICE
 from agent.cluster.gossip.streams import GossipStreams, TruncatedStream
 from agent.common.config.moved_address import NO_SUCH_ADDRESS, is_lost
-from agent.common.parsing.error_texts import JOIN_CAUSES, cause_of
+from agent.common.parsing.error_texts import cause_of_join_rejection
 from agent.system.gate import Gate
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.addresses import join_address
@@ -90,7 +90,8 @@ class GossipDriver:
     - `keys` are AES keys of 16, 24 or 32 bytes. The first one encrypts outgoing messages. Without keys, gossip is
       plaintext. The keys are held in the `keyring` attribute, which may be changed at any time.
     - `keep_keys` is a function that saves the keys. It is called when a keyring operation in the pool changes them.
-    - `admit` is a function that can reject a member by its name and tags.
+    - `admit` is a function that can reject a member by its name and tags, and with it any join that includes it.
+    - `admit_member` is such a function that rejects only the member itself, with the event MemberRejected.
     - `retention` is a function that determines how long a member stays listed after it fails or leaves.
 
     Raises ConfigError for invalid keys or addresses, and LimitExceeded if the encoded tags exceed 512 bytes.
@@ -108,6 +109,7 @@ class GossipDriver:
         rng: random.Random,
         on_event: Callable[[GossipEvent], None],
         admit: AdmissionRule = admit_all,
+        admit_member: AdmissionRule = admit_all,
         retention: RetentionRule = keep_as_configured,
         keep_keys: KeepKeys = skip_saving,
     ) -> None:
@@ -125,6 +127,7 @@ class GossipDriver:
         self._rng = rng
         self._on_event = on_event
         self._admit = admit
+        self._admit_member = admit_member
         self._retention = retention
         self._keep_keys = keep_keys
         self.join_error = ""
@@ -429,6 +432,7 @@ class GossipDriver:
             # clock went back, the node refutes the pool's suspicion with a higher incarnation.
             incarnation=max(1, min(int(time.time()), 2**32 - 2**16)),
             admit=self._admit,
+            admit_member=self._admit_member,
             retention=self._retention,
             keep_keys=self._keep_keys,
             clocks=self._clocks,
@@ -590,9 +594,8 @@ class GossipDriver:
             )
             return f"{error}; is {endpoint[1]} its gossip port?" if join and is_another_port else as_caused(error)
         if isinstance(reply, StreamError):
-            sent = reply.text.cause if isinstance(reply.text, Caused) else ""  # not by memberlist or before 0.5.0
-            cause = cause_of(reply.text, JOIN_CAUSES, sent=sent)
-            return Caused(f"the peer refused: {reply.text}", cause or Cause.JOIN_REJECTED)
+            cause = reply.text.cause if isinstance(reply.text, Caused) else cause_of_join_rejection(reply.text)
+            return Caused(f"the peer refused: {reply.text}", Cause.JOIN_REJECTED if cause == Cause.OTHER else cause)
         if not isinstance(reply, PushPull):
             return "the peer sent an unexpected message instead of its state"
         now = trio.current_time()

@@ -17,7 +17,6 @@ from agent.cluster.gossip.driver import GossipDriver
 from agent.cluster.gossip.servers import parse_server
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, LinkCall, LinkResponse, decode_result
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.system.backoff import Backoff
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.addresses import Address, join_address, split_address
@@ -68,20 +67,15 @@ class LinkDriver(GossipDriver):
         keys: Sequence[bytes],
         rng: random.Random,
         on_event: Callable[[GossipEvent], None],
-        on_oldest: Callable[[int], None],
         pool: RpcPool,
         default_port: int,
     ) -> None:
-        """Create the driver, which runs `pool`.
-
-        `on_oldest` receives the lowest level of all agents. `default_port` is for join addresses without a port.
-        """
+        """Create the driver, which runs `pool`. `default_port` is for join addresses without a port."""
         own = address, 0
         super().__init__(
             name=name, bind=own, advertise=own, tags=tags, config=config, keys=keys, rng=rng, on_event=on_event
         )
         self.pool = pool
-        self._on_oldest = on_oldest
         self.member_count = 1
         """The number of members in the datacenter."""
         self._default_port = default_port
@@ -213,9 +207,8 @@ class LinkDriver(GossipDriver):
 
     def _report_failure(self, address: Address, error: MeshError) -> None:
         self._abandon(address)
-        reason = "`use_gossip = false` needs servers of Mesh 0.5.0 or later" if is_unknown_to_server(error) else error
         name = join_address(address)
-        self.join_error = str(reason) if name in str(reason) else f"{name}: {reason}"
+        self.join_error = str(error) if name in str(error) else f"{name}: {error}"
         level = logging.INFO if isinstance(error, Unreachable | OutcomeUnknown) else logging.WARNING
         self._failures.log(str(level), level, "a heartbeat failed: %s", self.join_error)
         if self._responded.is_set():
@@ -225,8 +218,6 @@ class LinkDriver(GossipDriver):
         self._last = response
         self.join_error = "" if response.is_member else "this agent has no valid certificate with its node name yet"
         self.member_count = response.member_count or self.member_count
-        if response.oldest_level and (response.has_leader or not self._has_been_member):
-            self._on_oldest(response.oldest_level)
         found = {one.name: reachable(one) for one in response.servers}
         for server in found.values():
             self._update(server)

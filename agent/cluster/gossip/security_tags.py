@@ -6,7 +6,7 @@ from typing import Final
 from agent.common.config import AgentConfig
 from mesh.model.intention import IntentionAction
 
-INTENTIONS_TAG: Final = "ixn"  # allow, deny or INHERIT; absent in releases that cannot inherit the policy
+INTENTIONS_TAG: Final = "ixn"  # allow, deny or INHERIT
 INHERIT: Final = "inherit"
 ACL_DEFAULT_TAG: Final = "acl_default"  # set by servers that enable ACLs and configure acl.default_policy
 KEY_LIST_TAG: Final = "key_list"  # set by servers with acl.enable_key_list_policy

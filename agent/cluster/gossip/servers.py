@@ -6,6 +6,7 @@ from collections.abc import Callable, Iterable, Mapping
 import msgspec
 import trio
 
+from agent.cluster.gossip.rejected_members import RejectedMembers
 from agent.cluster.gossip.security_tags import own_intention_policy
 from agent.system.net.addresses import Address, split_address
 from agent.system.reconnection import Reconnection
@@ -25,18 +26,18 @@ CLIENT_ROLE = "node"
 VERSION_TAG = "mesh"  # the Mesh version; `build` holds the Consul API version, which clients parse
 LEVEL_TAG = "level"  # the agent level (mesh.agent_levels)
 OLDEST_TAG = "oldest"  # WAN pool only: the lowest level of the agents that get the primary's entries from this server
-FORMATS_TAG = "formats"  # servers: the supported log format level (mesh.model.formats); absent means 0
+FORMATS_TAG = "formats"  # servers: the supported log format level (mesh.model.formats)
 CLUSTER_TAG = "cid"  # servers: the ID of the cluster that their Raft log belongs to
 RETENTION_TAG = "rc_tm"  # clients: how long they stay listed after failing or leaving, as a Go duration
-TLS_TAG = "tls"  # TLS mode on the server port: ENCRYPTED or CERTIFIED; absent in the first release
+TLS_TAG = "tls"  # TLS mode on the server port: ENCRYPTED or CERTIFIED
 PIN_TAG = "key"  # the pin of the public key that the agent presents on the server port
-ENVOY_TAG = "envoy"  # present while an Envoy owns a proxy of the host; releases before 0.4.0 never set it
+ENVOY_TAG = "envoy"  # present while an Envoy owns a proxy of the host
 CLOCK_TAG = "clock"  # the seconds by which the host's clock is behind the cluster's time; absent if it is right
 REPLICA_TAG = "read_replica"  # servers: "1" on a read replica
 NOTIFY_TAG = "notify"  # see `mesh.notifications`
-_OLD_REPLICA_TAG = "nonvoter"  # Consul sets both tags
-REPLICA_SUPPORT_TAG = "ft_rr"  # servers: "1" if, as the leader, they never promote a read replica
-SUBSCRIPTIONS_TAG = "ft_sub"  # servers: "1" if they serve subscriptions
+_NONVOTER_TAG = "nonvoter"  # Consul sets both tags
+REPLICA_SUPPORT_TAG = "ft_rr"  # servers: always "1", or a read replica of PREVIOUS would not follow them
+SUBSCRIPTIONS_TAG = "ft_sub"  # servers: always "1", or the clients of PREVIOUS would not subscribe
 PEERING_PORT_TAG = "grpc_tls_port"  # servers: the port on which they accept peers, once they listen
 EXTERNAL_TAG = "ext"  # servers: the RPC address for agents outside their network, as host:port
 LINKS_TAG = "links"  # servers: "1" while they know linked members (mesh.gossip.links)
@@ -79,7 +80,7 @@ def server_tags(
     tags = {"role": SERVER_ROLE, "port": str(rpc_port), "raft_vsn": "3", FORMATS_TAG: str(LEVEL)}
     tags[REPLICA_SUPPORT_TAG] = tags[SUBSCRIPTIONS_TAG] = "1"
     if is_replica:
-        tags[REPLICA_TAG] = tags[_OLD_REPLICA_TAG] = "1"
+        tags[REPLICA_TAG] = tags[_NONVOTER_TAG] = "1"
     elif expect:
         tags["expect"] = str(expect)
         if expect == 1:
@@ -115,6 +116,15 @@ def is_too_old(tags: Mapping[str, str]) -> bool:
     """Return whether the tags are those of a Mesh agent that is older than `PREVIOUS`."""
     level = agent_level(tags)
     return level is not None and level < PREVIOUS.level
+
+
+def release_problem(name: str, tags: Mapping[str, str]) -> str:
+    """Return the reason to reject a member that is too old, or "" to admit it."""
+    if not is_too_old(tags):
+        return ""
+    release = f"Mesh {tags[VERSION_TAG]}" if VERSION_TAG in tags else f"a release before {PREVIOUS.name}"
+    text = f"{name} runs {release}, which is too old for Mesh {VERSION}; install {PREVIOUS.name} on it first"
+    return Caused(text, Cause.JOIN_REJECTED)
 
 
 def is_below(level: int, tags: Mapping[str, str] | None) -> bool:
@@ -209,10 +219,10 @@ class ServerList:
     def __init__(self, datacenter: str, rng: random.Random) -> None:
         self.datacenter = datacenter
         self.upgrade_changes = Subscribers[[]]()  # notified when `oldest_level` changes
+        self.rejected = RejectedMembers()
         self.reconnection = Reconnection()
         self._home = ""
-        self._older: dict[int, set[str]] = {}  # the names of the agents of each level below AGENT_LEVEL
-        self._reported_level = AGENT_LEVEL
+        self._older: set[str] = set()  # the names of the agents of PREVIOUS
         self._rng = rng
         self._by_id: dict[str, ServerMember] = {}
         self._order: list[str] = []  # IDs of live servers, the preferred one first
@@ -231,17 +241,18 @@ class ServerList:
 
         Events about client agents notify nobody, because a large cluster has many and subscribers may be costly.
         """
+        self.rejected.handle_event(event)
         count, server = len(self._by_id), None
         match event:
             case MemberJoined(member) | MemberUpdated(member) | MemberFailed(member) | MemberLeft(member):
                 is_present = member.status != "left" and member.tags.get("dc", self.datacenter) == self.datacenter
-                self._set_level(member.name, agent_level(member.tags) if is_present else None)
+                self._set_older(member.name, is_older=is_present and agent_level(member.tags) == PREVIOUS.level)
                 server = parse_server(member, self.datacenter)
                 self._forget_other_ids(member.name, None if server is None else server.node_id)
                 if server is not None:
                     self._put(server)
             case MemberReaped(member):
-                self._set_level(member.name, None)
+                self._set_older(member.name, is_older=False)
                 self._forget_other_ids(member.name, None)
         if server is None and len(self._by_id) == count:
             return
@@ -253,27 +264,18 @@ class ServerList:
     @property
     def oldest_level(self) -> int:
         """The lowest level of the servers and clients that have not left. A failed agent's workers may still serve."""
-        return min((*self._older, self._reported_level))
-
-    def report_oldest(self, level: int) -> None:
-        """Record the lowest level that a server reports, because a linked agent gets no events about other clients."""
-        before, self._reported_level = self.oldest_level, min(level, AGENT_LEVEL)
-        if self.oldest_level != before:
-            self.upgrade_changes.tell()
+        return PREVIOUS.level if self._older else AGENT_LEVEL
 
     def older_agents(self) -> list[OlderAgents]:
-        """Return those of the agents that are below this agent's level, the oldest first."""
-        return [
-            OlderAgents(level=level, name=min(them), count=len(them)) for level, them in sorted(self._older.items())
-        ]
+        """Return the agents of `PREVIOUS` as one item, or no item if there are none."""
+        return [OlderAgents(name=min(self._older), count=len(self._older))] if self._older else []
 
-    def _set_level(self, name: str, level: int | None) -> None:
+    def _set_older(self, name: str, *, is_older: bool) -> None:
         before = self.oldest_level
-        for names in self._older.values():
-            names.discard(name)
-        if level is not None and level < AGENT_LEVEL:
-            self._older.setdefault(level, set()).add(name)
-        self._older = {level: names for level, names in self._older.items() if names}
+        if is_older:
+            self._older.add(name)
+        else:
+            self._older.discard(name)
         if self.oldest_level != before:
             self.upgrade_changes.tell()
 

@@ -118,7 +118,7 @@ class UserEvents:
             return
         try:
             received = _decode_event(event)
-            with limited_patterns():  # an older agent fires events without this limit
+            with limited_patterns():  # Serf and Consul fire events without this limit
                 wanted = self._matches_filters(received)
         except (WireError, InvalidRequest) as error:
             _LOG.warning("dropped the invalid user event %r: %s", event.name.removeprefix(_SERF_PREFIX), error)

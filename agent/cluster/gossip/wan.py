@@ -11,7 +11,7 @@ import trio
 
 from agent.cluster.gossip.driver import GossipDriver
 from agent.cluster.gossip.keyring_file import KeyringFile
-from agent.cluster.gossip.servers import OLDEST_TAG, SERVER_ROLE, WAN_PORT_TAG, ServerList
+from agent.cluster.gossip.servers import OLDEST_TAG, SERVER_ROLE, WAN_PORT_TAG, ServerList, release_problem
 from agent.common.config import AgentConfig
 from agent.system.net.addresses import Address, join_address
 from mesh.agent_levels import AGENT_LEVEL
@@ -57,6 +57,8 @@ class WanPool:
         port = config.ports.serf_wan
         self._datacenter = config.datacenter
         self._lan_members = lan_members
+        self._rejected = servers.rejected
+        self._on_event = on_event
         self._lan_changed = trio.Event()
         servers.subscribe(lambda: self._lan_changed.set())
         keys = KeyringFile(config.keyring_folder, "remote", config.gossip_key)
@@ -68,12 +70,17 @@ class WanPool:
             config=gossip,
             keys=keys.keys,
             rng=rng,
-            on_event=on_event,
+            on_event=self._handle_event,
             admit=not_of_a_wan,
+            admit_member=release_problem,
             keep_keys=keys.save,
         )
         if config.token_datacenter != config.datacenter:
             servers.upgrade_changes.add(lambda: self._publish_oldest(servers.oldest_level))
+
+    def _handle_event(self, event: GossipEvent) -> None:
+        self._rejected.handle_event(event, is_wan=True)
+        self._on_event(event)
 
     def _publish_oldest(self, level: int) -> None:
         """Report the oldest agent to the primary datacenter, which then rejects the restrictions that it ignores."""

@@ -7,23 +7,19 @@ from functools import partial
 from pathlib import Path
 from typing import TypeAlias
 
-from msgspec.structs import replace
-
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
 from agent.cluster.state.stored_inputs import StoredInputs
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.system.files import replace_file
 from agent.system.subscribers import Subscribers
-from mesh.errors import MeshError, NoLeader
+from mesh.errors import NoLeader
 from mesh.model.intention import IntentionAction
-from mesh.model.query import GetCaRoots, GetIntentionDefault, IndexedResult, ReadOptions
+from mesh.model.query import GetIntentionDefault, IndexedResult, ReadOptions
 from mesh.wire import Codec
 
 _LOG = logging.getLogger("mesh.agent")
 
 FIRST_POLICY_S = 5.0  # a request waits this long for a new cluster's first leader to store the policy
-OLDER_SERVERS_POLL_S = 3.0  # how soon an agent notices that its servers were upgraded
 
 _KEY = b"default intention policy"
 _POLICIES: Codec[IntentionAction | None] = Codec(IntentionAction)
@@ -91,11 +87,8 @@ class IntentionDefault:
         return self.policy == "allow"
 
     async def allows_in(self, datacenter: Backend) -> bool:
-        """Return True if a remote datacenter allows calls that match no intention.
-
-        If its servers are too old to store a default policy, this agent's policy applies.
-        """
-        return (await _read_once(partial(_read, datacenter, older=self.displayed or "deny"))).value == "allow"
+        """Return True if a remote datacenter allows calls that match no intention."""
+        return (await _read_once(partial(datacenter.read, GetIntentionDefault()))).value == "allow"
 
     async def run(self) -> None:
         """Watch the cluster's default intention policy with blocking queries, and save each change, until cancelled."""
@@ -108,7 +101,7 @@ class IntentionDefault:
         )
 
     async def _read_locally(self, options: ReadOptions) -> _Result:
-        result = await _read(self._backend, options, older="allow")
+        result = await self._backend.read(GetIntentionDefault(), options)
         if result.value == "allow" and self._stored == "deny" and not result.meta.known_leader:
             return IndexedResult(
                 "deny", result.meta
@@ -151,26 +144,6 @@ class IntentionDefault:
             return None
         except OSError:
             return "deny"
-
-
-async def _read(backend: Backend, options: ReadOptions, *, older: IntentionAction) -> _Result:
-    """Read the cluster's default intention policy from a server.
-
-    If the server's version is too old to store a policy, return the fallback policy `older` with `known_leader` set to
-    False.
-    """
-    try:
-        return await backend.read(GetIntentionDefault(), options)
-    except MeshError as error:
-        if not is_unknown_to_server(error):
-            raise
-        # Every release serves the roots. A response shows that this server belongs to a working cluster.
-        roots = await backend.read(GetCaRoots(), ReadOptions(consistency=options.consistency))
-        if options.min_index:  # not a standing read, which ignores its wait once the servers offer subscriptions
-            wait_s = min(options.wait_s, OLDER_SERVERS_POLL_S)
-            roots = await backend.read(GetCaRoots(), ReadOptions(roots.meta.index, wait_s, options.consistency))
-        # An upgraded server may have sent the roots. With their index, the next read would block despite a stored deny.
-        return IndexedResult(older if roots.value.roots else None, replace(roots.meta, index=1, known_leader=False))
 
 
 async def _read_once(read: Callable[[ReadOptions], Awaitable[_Result]]) -> _Result:

@@ -124,7 +124,7 @@ class OverloadProtection:
         node = origin.node if principal.agent in ("", ANY_NODE, REMOTE_DATACENTER) and origin.node else principal.agent
         origin = replace(origin, node=node, request=origin.request or type(call.query).__name__)
         attempt = Attempt(principal.token, origin, hash(repr(call.query)))
-        if call.part is not None and call.part.result_id:
+        if call.part.result_id:
             return await self._serve_later_part(attempt, read)
         verdict = self.admit(attempt)
         if verdict.retry_after_s:

@@ -19,7 +19,6 @@ from agent.system.backoff import with_jitter
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.selectors import selects_by_hidden_nodes
-from mesh.errors import MeshError
 from mesh.model.query import GetAclMode, IndexedResult, QueryResultT, ReadOptions, ReadQuery
 
 ENTRIES_MAX = 256  # each holds a blocking query open; the least recently used is evicted. Pins do not count.
@@ -167,12 +166,7 @@ class ReadCache:
         """
         if self._backend.in_datacenter(datacenter) is self._backend:
             return False
-        try:
-            result, _ = await self._read(GetAclMode(), ReadOptions(), datacenter)
-        except MeshError as error:
-            if type(error) is not MeshError:
-                raise
-            return True  # servers of the first release do not know this query
+        result, _ = await self._read(GetAclMode(), ReadOptions(), datacenter)
         return result.value.mode != "off"
 
     async def _read(

@@ -84,8 +84,6 @@ class SubscriptionClient:
         self.subscriber = Subscriber()
         self.progress: Subscribers[[Collection[View]]] = Subscribers()
         """Notified with the changed views after each batch, and whenever the state of the stream changes."""
-        self.is_offered = True
-        """False while a live server is too old for subscriptions. It could be the leader, which has to confirm them."""
         self.is_current = False
         """True once the stream has resumed all subscriptions, and while its server is within the bound on staleness."""
         self._servers = servers
@@ -147,7 +145,7 @@ class SubscriptionClient:
 
     def _set_lost(self, *, is_lost: bool) -> None:
         """Record whether the agent waits to resume a stream. Its background calls wait meanwhile."""
-        self._is_lost = is_lost and self.is_offered
+        self._is_lost = is_lost
         if self._is_lost:
             self._reconnection.hold()
         else:
@@ -170,12 +168,11 @@ class SubscriptionClient:
     def _preferred_server(self) -> ServerMember | None:
         since = trio.current_time() - AVOID_S
         self._failed_at = {node_id: at for node_id, at in self._failed_at.items() if at > since}
-        return choose_server(self._node_id, self._candidates(), self._failed_at) if self.is_offered else None
+        return choose_server(self._node_id, self._candidates(), self._failed_at)
 
     def _check_server(self) -> None:
-        """End the stream if gossip reports that its server has failed, or that an older server has joined."""
+        """End the stream if gossip reports that its server has failed."""
         candidates = self._candidates()
-        was_offered, self.is_offered = self.is_offered, all(server.has_subscriptions for server in candidates)
         self._set_lost(is_lost=self._is_lost)  # after a long outage, the crowd comes when a server returns
         if not (self.subscriber.acknowledged or self._failed_at):
             self._direct_calls(choose_server(self._node_id, candidates, {}))  # saves a connection at startup
@@ -184,9 +181,6 @@ class SubscriptionClient:
             (one.node_id, one.address) == (used.node_id, used.address) for one in candidates
         ):
             self._scope.cancel()
-        if was_offered and not self.is_offered:
-            self._scope.cancel()
-            self.progress.tell(())
 
     def _check_certificate(self) -> None:
         """End the stream if the TLS settings have changed, or no longer trust its server."""
@@ -194,7 +188,7 @@ class SubscriptionClient:
             return
         dialled = self._tls.dial(self._server.address)
         try:
-            if dialled is not None and self._connection.certificate is not None:
+            if self._connection.certificate is not None:
                 dialled.judge(self._connection.certificate)
         except InvalidIdentity:
             self._scope.cancel()

@@ -78,11 +78,6 @@ class Views:
         client.progress.add(self._wake)
         metrics.gauge("mesh.subscriptions.views", lambda: float(len(self._slots)))
 
-    @property
-    def is_offered(self) -> bool:
-        """False while a live server is too old for subscriptions."""
-        return self._client.is_offered
-
     async def run(self) -> None:
         """Maintain the stream, and unsubscribe from unused topics, until cancelled."""
         async with trio.open_nursery() as nursery:
@@ -120,14 +115,14 @@ class Views:
         if self._was_current != self._client.is_current:
             self._was_current, self._is_down = self._client.is_current, False
             self._status_changed.set()
-        for slot in [self._slots.get(view.encoded) for view in changed] if self.is_offered else self._slots.values():
-            if slot is not None:
+        for view in changed:
+            if (slot := self._slots.get(view.encoded)) is not None:
                 slot.wake()
         self._progress.set()
         self._progress = trio.Event()
 
     def _topic(self, query: ReadQuery[object], options: ReadOptions, token: str | None) -> Topic | None:
-        if options.consistency == "consistent" or not self._client.is_offered or not is_subscribable(query):
+        if options.consistency == "consistent" or not is_subscribable(query):
             return None
         return Topic(cast(Query, query), token, isinstance(options, StandingRead) and options.for_sidecars)
 
@@ -230,7 +225,7 @@ class Views:
                 is_ready = await self._wait_ready(view, self._barrier(), trio.current_time() + self._hold_s)
         if is_ready:
             return self._result_of(view, options)
-        if view.rejection or not self._client.is_offered:
+        if view.rejection:
             return None
         raise (
             NoLeader("No cluster leader")
@@ -242,7 +237,7 @@ class Views:
         """Wait for a change, or for the end of an outage that began before this read. Return False for an outage."""
         view, digest, began_down = slot.view, slot.view.digest, self._is_down
         until = trio.current_time() + (options.wait_s if began_down else STANDING_S)
-        while not view.rejection and self.is_offered:
+        while not view.rejection:
             is_ready = self._is_ready(view, 0)
             # The index or the contents also differ if the cluster was rebuilt and its indexes began again.
             if is_ready and (began_down or (view.index, view.digest) != (options.min_index, digest)):
@@ -287,7 +282,7 @@ class Views:
     async def _wait_ready(self, view: View, barrier: int, until: float) -> bool:
         """Wait until the view is current and the barrier is passed. Return False if that does not happen in time."""
         while not self._is_ready(view, barrier):
-            if view.rejection or not self._client.is_offered or trio.current_time() >= until:
+            if view.rejection or trio.current_time() >= until:
                 return False
             with trio.move_on_at(until):
                 await self._progress.wait()

@@ -19,7 +19,6 @@ _RELOADED = frozenset(
 )  # fmt: skip
 _OTHERS = {"default_intention_policy": "own_intention_policy", "encrypt": "gossip_key"}  # no attribute in KEYS
 _FURTHER = {  # a second attribute
-    "dns_config.tag_cache_max_age": ("sets_tag_cache_max_age",),
     "proxy_drain_time": ("sets_proxy_drain_time",),
     "retry_join": ("retry_join_lookups",),
     "retry_join_wan": ("retry_join_wan_lookups",),

@@ -10,11 +10,8 @@ import msgspec
 
 from agent.common.parsing.notices import notice
 from agent.common.parsing.strict_json import JSON_DEPTH_MAX, Block, Items, MalformedJson, decode
-from agent.common.parsing.user_files import FILE_BYTES_MAX as FILE_BYTES_MAX
-from agent.common.parsing.user_files import SECRETS as SECRETS
 from agent.common.parsing.user_files import bounded, decoded, file_bytes
-from agent.common.parsing.yaml_limits import AliasBudget, check_yaml, yaml_loader
-from agent.common.parsing.yaml_limits import MisplacedYaml as MisplacedYaml
+from agent.common.parsing.yaml_limits import AliasBudget, MisplacedYaml, check_yaml, yaml_loader
 from mesh.errors import ConfigError
 
 if TYPE_CHECKING:

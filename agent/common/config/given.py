@@ -194,7 +194,7 @@ def _duration_s(key: Key, value: str | int, origin: Origin | str) -> float:
         raise ConfigError(f"{origin}: {error}") from error
     if problem := missing_unit(value):
         bare = ConfigError(f"{origin}: {problem}")
-        if not key.low <= seconds <= key.high:  # earlier releases rejected this too, so there is no leniency
+        if not key.low <= seconds <= key.high:  # no agent has ever run with this value, so there is no leniency
             raise bare
         reject_or_warn(bare)
     return _in_range(key, seconds, origin)

@@ -273,7 +273,8 @@ KEYS: dict[str, Key] = {
     ),
     "connect.initial_protocol": Key(
         "text",
-        "Default protocol of a new cluster, such as `auto`. Its first leader stores it in `cluster-defaults`.",
+        "Default protocol to start a cluster with, instead of `auto`. The first leader stores it in "
+        "`cluster-defaults`. It has no effect on an existing cluster.",
         "initial_protocol",
     ),
     "connect.virtual_ip_cidr_v4": Key("text", "Network from which services get their virtual IPs.", "virtual_network"),
@@ -359,7 +360,8 @@ KEYS: dict[str, Key] = {
     ),
     "dns_config.use_cache": Key(
         "boolean",
-        "Answer lookups of services, in DNS and the HTTP API, from their last results while no server responds.",
+        "Answer lookups of services, in DNS and the HTTP API, from their last results while no server responds. "
+        "As in Consul, an explicit `true` takes precedence over `allow_stale` and `max_stale`.",
         "dns.use_cache",
     ),
     "domain": Key("text", "Domain that the DNS interface serves.", "dns.domain"),

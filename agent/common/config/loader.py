@@ -118,7 +118,7 @@ def _files_of(directory: Path, format_name: str) -> list[Path]:
     read = []
     for path in folder_entries(directory):
         if not path.is_dir() and (format_name or suffix_of(path) in FORMATS):
-            read.append(path)  # even a hidden one: earlier releases read it, and it may enable ACLs
+            read.append(path)  # even a hidden one, because it may enable ACLs
         elif path.name.startswith("."):
             continue
         elif not path.is_dir():
@@ -166,6 +166,8 @@ def _build(
             sections.setdefault(section, {})[name] = value
         elif name:
             changes[name] = value
+    if "dns_config.use_cache" in values:
+        sections["dns"]["sets_use_cache"] = True
     for pool in ("lan", "wan"):
         sections.setdefault(f"gossip_{pool}", {}).update(_admission(given, pool))
     for section, inner in sections.items():
@@ -296,7 +298,6 @@ def _derived_fields(given: RawSettings) -> dict[str, object]:
     }
     changes["sets_metrics_port"] = "ports.metrics" in values
     changes["sets_proxy_drain_time"] = "proxy_drain_time" in values
-    changes["sets_tag_cache_max_age"] = "dns_config.tag_cache_max_age" in values
     changes["allowed_hosts"] = tuple(
         one.lower().removesuffix(".") for one in cast(Sequence[str], values.get("http_config.allowed_hosts", ()))
     )

@@ -56,8 +56,8 @@ Write durations as `"1m30s"` or `"90d"`. An integer means nanoseconds, and one b
 it was probably meant as seconds. An HCL file may contain HCL version 1, as in Consul, or JSON. Files may use UTF-8 or
 UTF-16, with any line endings.
 
-`mesh validate` is stricter than the agent. An agent still starts with settings that only an earlier release accepted,
-and logs a warning for each. The API and the CLI reject such settings.
+`mesh validate` is stricter than the agent. So that an upgrade never stops it, an agent starts with some invalid
+settings, and logs a warning for each. The API and the CLI reject such settings.
 
 ## Address templates (go-sockaddr)
 

@@ -64,7 +64,7 @@ def _defaults_serve_xds(given: RawSettings) -> bool:
     listener = replace(TlsListener(), **{name: value for name, value in values.items() if value is not None})
     try:
         check_https(given, listener, "tls.defaults")
-    except ConfigError as error:  # earlier releases ignored the port, so the other listeners may complete the defaults
+    except ConfigError as error:  # the defaults may be meant for other listeners, which complete them
         reject_or_warn(ConfigError(f"{error}; xDS over TLS stays off until you set tls.grpc"))
         return False
     return True

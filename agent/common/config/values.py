@@ -186,7 +186,7 @@ class RawDefinition(msgspec.Struct, frozen=True, kw_only=True):
 
     source: Origin  # for messages
     body: object
-    is_lenient: bool = False  # accept input that an earlier release accepted; see `agent.common.parsing.notices`
+    is_lenient: bool = False  # accept stored input that fails a check; see `agent.common.parsing.notices`
 
 
 class AcmeSettings(msgspec.Struct, frozen=True):
@@ -287,7 +287,6 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     blocked_endpoints: tuple[str, ...] = ()
     allowed_hosts: tuple[str, ...] = ()
     sets_proxy_drain_time: bool = False  # otherwise an upgrade closes no connection
-    sets_tag_cache_max_age: bool = False  # otherwise a host that had `use_cache` before 0.9.0 has no such limit
     sets_metrics_port: bool = False  # otherwise the cluster's setting applies
     write_networks: tuple[IpNetwork, ...] = ()  # networks allowed to write; empty: all
     forbidden_check_networks: tuple[IpNetwork, ...] = ()  # off limits to checks registered through the API
@@ -302,7 +301,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     auto_reload_config: bool = False  # reload when the sources change
     notices: tuple[str, ...] = ()  # configuration warnings to log
     bootstrap_secure: bool = False  # a new cluster requires agent certificates from its start
-    initial_protocol: str = ""  # the default protocol of a new cluster
+    initial_protocol: str = ""  # the protocol that a new cluster starts with, instead of `auto`
     acme: AcmeSettings = msgspec.field(default_factory=AcmeSettings)
     use_gossip: bool | None = None  # None: decided when the agent joins with a token
     external_rpc_address: str = ""

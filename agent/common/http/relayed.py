@@ -8,7 +8,7 @@ from mesh.proxy.proxy_protocol import HEADER_BYTES_MAX, InvalidProxyHeader, pars
 
 
 async def relayed_client(tcp: trio.SocketStream, timeout_s: float) -> str:
-    """Consume the line, and return its address. Return "" if there is none, as from an older worker.
+    """Consume the line, and return its address. Return "" if there is none.
 
     A proxy sends the line in one piece. A client cannot send its own, since only a ClientHello is relayed.
     """

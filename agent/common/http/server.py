@@ -38,7 +38,6 @@ from agent.common.telemetry import Metrics
 from agent.system.capacity import client_descriptors_max
 from agent.system.gate import HANDSHAKES
 from agent.system.logs.repeats import RepeatedLog
-from agent.system.net.batch_listener import ACCEPT_PAUSE_S as ACCEPT_PAUSE_S
 from agent.system.net.batch_listener import BatchListener
 from agent.system.net.binding import bind
 from agent.system.net.spare_descriptors import KEPT_BY_API, refill_spares

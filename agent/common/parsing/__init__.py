@@ -1,1 +1,1 @@
-"""Parsing of untrusted input: text encodings, strict JSON, YAML limits, and warnings for files of older releases."""
+"""Parsing of untrusted input: text encodings, strict JSON, YAML limits, and warnings for the operator's files."""

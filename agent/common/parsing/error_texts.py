@@ -112,6 +112,13 @@ def query_rejection(reason: str, code: str = "") -> str:
     return f"raft apply failed: {'failed compiling template: ' if is_template else ''}{reason}"
 
 
+def cause_of_join_rejection(text: str) -> Cause:
+    """Return the cause of a gossip error message from memberlist or Consul."""
+    if re.search("decrypt|encrypt", text):
+        return Cause.GOSSIP_KEY
+    return Cause.WRONG_DATACENTER if "wrong datacenter" in text else Cause.JOIN_REJECTED
+
+
 # The problems of agents before 0.5.0, and the rejections of Consul's gossip.
 _CAUSE_PATTERNS: Final = {
     Cause.PORT_IN_USE: "already in use",

@@ -1,7 +1,7 @@
 """Warnings (notices) that are collected while definitions are parsed.
 
-An agent must start with any file that an earlier release accepted. A check that was added later therefore yields a
-warning for such files (lenient mode), and an error for new writes.
+Mesh cannot rewrite the operator's files, and an agent must keep starting with a file that it has once accepted. A check
+that such a file may fail therefore yields a warning for it (lenient mode), and an error for new writes.
 """
 
 from collections.abc import Iterator
@@ -37,7 +37,7 @@ def collect_warnings(*, lenient: bool) -> Iterator[list[str]]:
 
 
 def is_lenient() -> bool:
-    """Return whether the current input is parsed in lenient mode, because an earlier release may have accepted it."""
+    """Return whether the current input is parsed in lenient mode, because it may already be in use."""
     reading = _READING.get()
     return reading is not None and reading.is_lenient
 
@@ -62,7 +62,7 @@ def prefix_warnings(where: object, *, lenient: bool | None = None) -> Iterator[N
 
 
 def reject_or_warn(error: Exception) -> None:
-    """Raise `error`, or in lenient mode record it as a warning. Use this for checks that earlier releases lacked."""
+    """Raise `error`, or in lenient mode record it as a warning. Use this for checks that a file in use may fail."""
     if not is_lenient():
         raise error
     notice(str(error))

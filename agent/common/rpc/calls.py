@@ -74,12 +74,11 @@ ORIGIN: Final[ContextVar[Origin | msgspec.UnsetType]] = ContextVar("origin", def
 class Principal(msgspec.Struct, frozen=True):
     """The principal on whose behalf an agent makes an RPC call.
 
-    - `token` is the caller's ACL token secret, or "" for an anonymous caller. It is None if the agent acts for itself,
-      as agents of version 0.1.0 always do.
+    - `token` is the caller's ACL token secret, or "" for an anonymous caller. It is None if the agent acts for itself.
     - `agent` is filled in by the receiving server, also with a `token`. It is the calling agent's node name, or "" if
       the caller is a server.
     - `prepared` is the ID of a prepared query whose stored token authorizes the results.
-    - `origin` is set on reads that an agent makes for an HTTP request. Older agents omit it.
+    - `origin` is set on reads that an agent makes for an HTTP request.
     """
 
     token: str | None = None
@@ -101,7 +100,7 @@ class Call(msgspec.Struct, Generic[QueryResultT_co], frozen=True, kw_only=True):
     repeatable: ClassVar[bool] = True  # safe to retry if the response was lost
     wait_s: ClassVar[float] = 0.0  # how long the server may hold the call open
 
-    speaker: Principal | msgspec.UnsetType = msgspec.UNSET  # UNSET means OWN; the first release omits the field
+    speaker: Principal | msgspec.UnsetType = msgspec.UNSET  # UNSET means OWN
 
     def said_by(self, speaker: Principal) -> Self:
         """Return a copy of the call with `speaker` as its principal."""
@@ -158,8 +157,11 @@ class ReadResponse(msgspec.Struct, frozen=True, omit_defaults=True):
 
     value: bytes
     meta: ReadMeta
-    start: int = 0
+    start: int = 0  # only the agents of PREVIOUS read it
     rest: Part | None = None
+
+
+_FIRST_PART: Final = Part()
 
 
 class ReadCall(LeaderCall[ReadResponse], frozen=True, tag="read"):
@@ -167,7 +169,7 @@ class ReadCall(LeaderCall[ReadResponse], frozen=True, tag="read"):
 
     query: Query
     options: ReadOptions
-    part: Part | None = None  # None if the caller needs the whole result in one response
+    part: Part = _FIRST_PART
 
 
 class ReadIndexCall(LeaderCall[int], frozen=True, tag="read_index"):
@@ -202,13 +204,13 @@ class RenewSessionCall(LeaderCall[Session | None], frozen=True, tag="renew_sessi
 
 
 class SignLeafCall(LeaderCall[IssuedLeaf], frozen=True, tag="sign_leaf", omit_defaults=True):
-    """A request to sign a CSR for a service's leaf certificate. An older server reads only the CSR."""
+    """A request to sign a CSR for a service's leaf certificate."""
 
     csr_der: bytes
     namespace: str = ""
     service_account: str = ""
     with_dns_names: bool = False  # the names in the config entry of the gateway that the CSR is for
-    renews_early: bool = False  # the agent knows `IssuedLeaf.extension_s`
+    renews_early: bool = False  # always sent as true, because the servers of PREVIOUS read it
     server: str = ""  # the node name of a server that asks for itself; ignored from other agents
 
 
@@ -354,19 +356,16 @@ class HostTokenCall(LeaderCall[str], frozen=True, kw_only=True, tag="host_token"
         return f"HostTokenCall({self.node!r})"
 
 
-class _TokenLimits(msgspec.Struct, frozen=True, kw_only=True):
-    addresses: tuple[str, ...] = ()
-    host: str = ""
-    user: str = ""
-
-
-class ResolvedToken(_TokenLimits, frozen=True):
+class ResolvedToken(msgspec.Struct, frozen=True):
     """The accessor ID, rules and default policy of an ACL token. `index` is the state index at which they were read."""
 
     accessor: str
     rules: tuple[Rule, ...]
     default: Default
     index: int
+    addresses: tuple[str, ...] = ()
+    host: str = ""
+    user: str = ""
 
 
 class ResolveTokenCall(LeaderCall[ResolvedToken], frozen=True, tag="resolve_token"):
@@ -719,7 +718,7 @@ class OverloadStatus(msgspec.Struct, frozen=True):
 class ServerDiagnostics(msgspec.Struct, frozen=True):
     """The report of one server. `error` is set, and the rest is empty, if the server could not be queried.
 
-    `streams` has the result of `SubscriptionServer.stream_ages_s` if the call asks for it. Earlier releases omit it.
+    `streams` has the result of `SubscriptionServer.stream_ages_s` if the call asks for it.
     """
 
     node: str
@@ -869,15 +868,12 @@ class TrustCall(Call[AgentTrust], frozen=True, tag="trust"):
     hold_s: float = 60.0
 
 
-class _Introductions(msgspec.Struct, frozen=True, kw_only=True):
-    others: dict[str, tuple[str, ...]] = {}  # the roots of the other datacenters that the responder trusts
-
-
-class RootExchangeResponse(_Introductions, frozen=True):
+class RootExchangeResponse(msgspec.Struct, frozen=True):
     """The response to a MeetCall: the responder's agent CA roots, and whether it already had the caller's roots."""
 
     roots: tuple[str, ...]
     knows_caller: bool
+    others: dict[str, tuple[str, ...]] = {}  # the roots of the other datacenters that the responder trusts
 
 
 class MeetCall(LeaderCall[RootExchangeResponse], frozen=True, tag="meet"):
@@ -911,12 +907,7 @@ class RequireTls(msgspec.Struct, frozen=True, tag="require"):
     host_tokens: bool | None = None  # each agent obtains an ACL token for its host
 
 
-class _RevokeAgentOptions(msgspec.Struct, frozen=True, kw_only=True):
-    compromised: bool = False
-    keeps_admission: bool = False
-
-
-class RevokeAgent(_RevokeAgentOptions, frozen=True, tag="revoke"):
+class RevokeAgent(msgspec.Struct, frozen=True, tag="revoke"):
     """An action that revokes the certificates of the agent on `node`, and removes the node from the catalog.
 
     With `compromised`, old roots cannot be retired until the service CA has another key. Unless `keeps_admission` is
@@ -924,6 +915,8 @@ class RevokeAgent(_RevokeAgentOptions, frozen=True, tag="revoke"):
     """
 
     node: str
+    compromised: bool = False
+    keeps_admission: bool = False
 
 
 class RotateAuthority(msgspec.Struct, frozen=True, tag="rotate"):
@@ -935,16 +928,14 @@ class RotateAuthority(msgspec.Struct, frozen=True, tag="rotate"):
     forget: bool = False
 
 
-class _RenewServicesRootOptions(msgspec.Struct, frozen=True, kw_only=True):
-    self_signed: bool = False
-
-
-class RenewServicesRoot(_RenewServicesRootOptions, frozen=True, tag="renew_services"):
+class RenewServicesRoot(msgspec.Struct, frozen=True, tag="renew_services"):
     """An action that rotates the root of the CA that signs service certificates.
 
     This is needed because the old root's key may have been sent in plaintext before the servers used TLS. With
     `self_signed`, the new root may replace an external CA's intermediate certificate.
     """
+
+    self_signed: bool = False
 
 
 class CreateJoinToken(msgspec.Struct, frozen=True, tag="create_token"):
@@ -1076,7 +1067,7 @@ class LinkResponse(msgspec.Struct, frozen=True, kw_only=True):
     servers_digest: bytes = b""
     interval_s: float = 0.0
     member_count: int = 0
-    oldest_level: int = 0  # of all agents (mesh.agent_levels)
+    oldest_level: int = 0  # of all agents; only the linked members of PREVIOUS read it
     events: tuple[UserEventReceived, ...] = ()
     server_run: str = ""  # identifies the server's process, which has received `event_count` user events
     event_count: int = 0
@@ -1169,7 +1160,7 @@ class EntryBatchCall(LeaderCall[Batch], frozen=True, tag="entry_batch"):
 
     cursor: Cursor | None = None
     digests: tuple[bytes, ...] = ()
-    with_defaults: bool = False  # include cluster-defaults, which would stop the replication of an earlier release
+    with_defaults: bool = False  # include cluster-defaults (see `takes_defaults`)
 
 
 class ReplicationReport(msgspec.Struct, frozen=True, kw_only=True):
@@ -1199,15 +1190,12 @@ class ReplicationReport(msgspec.Struct, frozen=True, kw_only=True):
 ReplicationAction = Literal["brief", "status", "preview", "enable", "disable", "preview-resume", "resume"]
 
 
-class _ReplicationOptions(LeaderCall[ReplicationReport], frozen=True, kw_only=True):
-    drops_identical: bool = False  # `enable` also deletes the overrides that equal the primary's entries
-    drops_local: bool = False  # and all local entries, policies, roles and global tokens, as of a former primary
-
-
-class ReplicationCall(_ReplicationOptions, frozen=True, tag="replication"):
+class ReplicationCall(LeaderCall[ReplicationReport], frozen=True, tag="replication"):
     """An operator's request. `brief` reports only the primary and the mode, and `preview` what `enable` would do."""
 
     action: ReplicationAction
+    drops_identical: bool = False  # `enable` also deletes the overrides that equal the primary's entries
+    drops_local: bool = False  # and all local entries, policies, roles and global tokens, as of a former primary
 
 
 # ---- cluster peering, which the leader handles because it holds the streams
@@ -1290,7 +1278,7 @@ class EdgesPollCall(LeaderCall[EdgesRequest], frozen=True, tag="edges_poll"):
     results are in `listeners` (observed traffic), `reports` (instance health), `signals` (traffic metrics), `tapped`
     (individual requests) or `proxies`. The module `agent.host.workers.edges` makes these calls.
 
-    The leader holds the poll for `hold_s` seconds, but at most `wait_s`. Earlier releases always hold it for 60 s.
+    The leader holds the poll for `hold_s` seconds, but at most `wait_s`.
     """
 
     repeatable: ClassVar[bool] = False
@@ -1320,7 +1308,7 @@ class EdgesGathered(msgspec.Struct, frozen=True):
     signals: TrafficMetrics | None = None
     tapped: tuple[Tapped, ...] = ()
     proxies: tuple[NodeProxies, ...] = ()
-    outdated: tuple[NodeOutdated, ...] | None = None  # None if not requested, or from an older leader
+    outdated: tuple[NodeOutdated, ...] | None = None  # None if not requested
 
 
 class EdgesGatherCall(LeaderCall[EdgesGathered], frozen=True, tag="edges_gather"):
@@ -1477,13 +1465,13 @@ def encode_read(
     *,
     forwarded: bool,
     speaker: Principal = OWN,
-    part: Part | None = None,
+    part: Part = _FIRST_PART,
 ) -> bytes:
     """Return the encoded RPC request (a ReadCall) that runs `query` on behalf of the principal `speaker`.
 
-    With `part`, the server may send a long list in parts. A request for a later part never blocks.
+    The server may send a long list in parts. A request for a later part never blocks.
     """
-    if part is not None and part.result_id:
+    if part.result_id:
         options = ReadOptions(0, 0.0, options.consistency, options.max_stale_s)
     if speaker.token is not None and not speaker.origin:  # a forwarding server keeps the origin that it received
         speaker = replace(speaker, origin=ORIGIN.get())
@@ -1493,9 +1481,3 @@ def encode_read(
 def encode_read_response(query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
     """Encode the result of `query` as an RPC response. Raises LimitExceeded if it exceeds 64 MiB."""
     return encode(ReadResponse(result_codec(query).encode(answer.value), answer.meta))
-
-
-def decode_read_response(query: ReadQuery[QueryResultT], data: bytes) -> IndexedResult[QueryResultT]:
-    """Decode the RPC response `data` as the result of `query`. Raises ProtocolError if the response is invalid."""
-    outer = _READ_RESPONSES.decode(data)
-    return IndexedResult(result_codec(query).decode(outer.value), outer.meta)

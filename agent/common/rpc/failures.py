@@ -1,6 +1,6 @@
 """Conversion between exceptions and RPC Failure messages."""
 
-from agent.common.parsing.error_texts import code_of_text, retry_after_s
+from agent.common.parsing.error_texts import retry_after_s
 from agent.common.rpc.frames import Failure
 from mesh import errors
 from mesh.errors import Code, LimitExceeded, MeshError, NotLeader, OverBudget, ProtocolError
@@ -30,7 +30,7 @@ _ERRORS: dict[str, type[MeshError]] = {
 def error_to_failure(request_id: int, error: MeshError) -> Failure:
     """Return the RPC Failure message that reports `error` to the caller of the request `request_id`."""
     leader_id = error.leader_id if isinstance(error, NotLeader) else None
-    kind = LimitExceeded if isinstance(error, OverBudget) else type(error)  # older agents then also respond with 429
+    kind = LimitExceeded if isinstance(error, OverBudget) else type(error)  # its text has the delay
     return Failure(request_id, kind.__name__, str(error), leader_id, error.code)
 
 
@@ -41,23 +41,17 @@ def failure_to_error(failure: Failure, server: str) -> MeshError:
     """
     if failure.kind == NotLeader.__name__:
         return NotLeader(failure.leader_id)
-    if failure.kind == ProtocolError.__name__:  # a server of this version can decode every request, so it must be older
-        return unknown_to_server(f"the server at {server}", failure.text)
+    if failure.kind == ProtocolError.__name__:  # a server of this release can decode every request
+        text = f"the server at {server} runs an older version of Mesh, which does not know this request"
+        return MeshError(f"{text}: upgrade it, then try again ({failure.text})", code=Code.SERVER_TOO_OLD)
     if failure.kind == LimitExceeded.__name__ and (delay_s := retry_after_s(failure.text)) is not None:
         return OverBudget(delay_s)
     error = _ERRORS.get(failure.kind, MeshError)(failure.text)
-    if (code := failure.code or code_of_text(failure.text)) != Code.OTHER:
-        error.code = code
+    if failure.code != Code.OTHER:
+        error.code = failure.code
     if isinstance(error, errors.OutcomeUnknown):
         error.is_relayed = True
     return error
-
-
-def unknown_to_server(server: str, detail: str) -> MeshError:
-    """Return the error for a request that `server` is too old to serve."""
-    # Do not reword: agents before 0.4.0 recognize this text.
-    text = f"{server} runs an older version of mesh, which does not know this: upgrade it, then try again ({detail})"
-    return MeshError(text, code=Code.SERVER_TOO_OLD)
 
 
 def is_unknown_to_server(error: MeshError) -> bool:

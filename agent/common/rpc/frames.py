@@ -24,7 +24,7 @@ import trio
 
 from agent.system.gate import Gate
 from agent.system.net.tls_stream import TlsStream
-from mesh.errors import LimitExceeded, ProtocolError, Unreachable
+from mesh.errors import Code, LimitExceeded, ProtocolError, Unreachable
 from mesh.wire import WIRE_BYTES_MAX, Codec
 
 MAGIC = b"MESHRP"
@@ -83,8 +83,8 @@ class Pong(msgspec.Struct, frozen=True, tag="pong", array_like=True):
     """The response to a Ping, with the cluster's Unix time, or 0 if the server does not know it.
 
     `ping_interval_s` asks the client to ping less often, because the server has many connections. `host_time_s` is the
-    server's own clock. Older releases neither send nor read these two. `quiet_interval_s` is the interval that suffices
-    while the client receives this server's heartbeats on a subscription stream, or 0.
+    server's own clock. `quiet_interval_s` is the interval that suffices while the client receives this server's
+    heartbeats on a subscription stream, or 0.
     """
 
     unix_time_s: float = 0.0
@@ -104,14 +104,14 @@ class Failure(msgspec.Struct, frozen=True, tag="failure", array_like=True):
     """The error response to an RPC call.
 
     `kind` is the name of an exception class in `mesh.errors`, and `text` is its message. `leader_id` is set only for
-    NotLeader. `code` is empty if a server before 0.4.0 sent or forwarded the failure.
+    NotLeader.
     """
 
     request_id: int
     kind: str
     text: str
     leader_id: str | None = None
-    code: str = ""
+    code: str = Code.OTHER
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello", array_like=True):
@@ -121,7 +121,7 @@ class Hello(msgspec.Struct, frozen=True, tag="hello", array_like=True):
     """
 
     node_id: str
-    receiver_id: str = ""  # the first release neither sends nor reads this
+    receiver_id: str
 
 
 ClientMessage = Call | Cancel | Ping

@@ -370,8 +370,8 @@ class RpcPool:
             self._available_connection(address, is_blocking=False)
 
     def _on_pong(self, address: Address, pong: Pong) -> None:
-        if host_time_s := pong.host_time_s or pong.unix_time_s:  # older releases send only the second
-            self._on_host_time(address, host_time_s)
+        if pong.host_time_s:
+            self._on_host_time(address, pong.host_time_s)
         if pong.unix_time_s:
             self._on_time(address, pong.unix_time_s)
 

@@ -68,13 +68,11 @@ NOTHING_GIVEN: Final = ConfiguredTls()
 class Peer(NamedTuple):
     """A server's TLS status as published in gossip.
 
-    `speaks_tls` is True if the server supports TLS, and `is_certified` is True if a CA has signed its certificate.
-    `pin` is the fingerprint of its public key.
+    `is_certified` is True if a CA has signed its certificate. `pin` is the fingerprint of its public key.
     """
 
     name: str
     datacenter: str
-    speaks_tls: bool
     is_certified: bool
     pin: str
 
@@ -139,8 +137,8 @@ class PortTls:
         self._find = find
         self._key_folder = key_folder
         self._subscribers: list[Callable[[], None]] = []
-        self.speaks_plain: Callable[[], bool] = lambda: True
-        """Predicate: plaintext is allowed to servers that advertise no TLS, as those of the first release do."""
+        self.release_problem: Callable[[Caller, str], str] = lambda _caller, _host: ""
+        """Callback that returns the reason to reject a caller at an IP address as too old, or ""."""
         self.vouched = set(vouched)
         """Names of this datacenter's servers that have presented a valid certificate. They must always do so again."""
         self.required_before_index = 0
@@ -259,8 +257,8 @@ class PortTls:
             given=self.given._replace(shown=None),
         )
 
-    def dial(self, address: Address) -> Dialled | None:
-        """Return the TLS settings for the server at `address`, or None for plaintext."""
+    def dial(self, address: Address) -> Dialled:
+        """Return the TLS settings for the server at `address`."""
         peer = self._find(address)
         datacenter = self._datacenter if peer is None else peer.datacenter
         is_own = datacenter == self._datacenter
@@ -278,9 +276,7 @@ class PortTls:
         if verified is not None and must_be:
             judge = partial(self._verify_server, peer, datacenter)
             return verified._replace(judge=judge, is_verified=True, is_shown=self._is_shown)
-        if peer is not None and peer.speaks_tls:
-            return self._unverified._replace(judge=partial(_require_pin, peer))
-        return None if self.speaks_plain() or not is_own else self._unverified
+        return self._unverified if peer is None else self._unverified._replace(judge=partial(_require_pin, peer))
 
     def _verify_server(self, peer: Peer | None, datacenter: str, der: bytes) -> None:
         if self.given.roots and not self.given.verify_role:

@@ -2,8 +2,6 @@
 
 The server that ran the query holds references to the rows, and encodes each part when the reader requests it. Servers
 in between relay the parts without decoding them. A slow reader therefore causes no buffering anywhere.
-
-Older agents ignore the fields for parts, and exchange the whole result in one message of at most 64 MiB.
 """
 
 import io
@@ -20,7 +18,7 @@ from mesh.errors import LimitExceeded, NotFound, ProtocolError
 from mesh.model.query import IndexedResult, QueryResultT, ReadMeta, ReadQuery, result_codec
 from mesh.model.slices import Sliced, batches, fits_one_step
 from mesh.model.transaction import ResultRow, TransactionAnswer
-from mesh.wire import WIRE_BYTES_MAX, Codec, encode
+from mesh.wire import Codec, encode
 
 PART_BYTES = 256 * 1024  # a part ends at the first batch of rows beyond this size; decoding it takes about 3 ms
 HELD_S = 15.0  # how long a server holds a result after the last request for one of its parts
@@ -40,8 +38,8 @@ class _HeldResult(NamedTuple):
     rows: Sequence[object]
 
 
-def _encode_part(rows: Sequence[object], start: int, bytes_min: int) -> Sliced[tuple[bytes, int]]:
-    """Encode rows from `start` as one msgpack array until it exceeds `bytes_min`. Return it and the next position.
+def _encode_part(rows: Sequence[object], start: int) -> Sliced[tuple[bytes, int]]:
+    """Encode rows from `start` as one msgpack array until it exceeds PART_BYTES. Return it and the next position.
 
     The rows of a transaction are wrapped, so that the bytes decode as a TransactionAnswer.
     """
@@ -51,7 +49,7 @@ def _encode_part(rows: Sequence[object], start: int, bytes_min: int) -> Sliced[t
     for batch in batches(rows, start):
         out.write(memoryview(encode(batch))[1 if len(batch) < 16 else 3 :])  # without the batch's own array header
         end += len(batch)
-        if out.tell() > bytes_min:
+        if out.tell() > PART_BYTES:
             break
         yield
     out.seek(header_at)
@@ -75,25 +73,12 @@ class ResultSender:
         )  # by result ID and by `id(rows)`
         self._parts: SharedWork[tuple[bytes, int]] = SharedWork(lambda part: len(part[0]), _ENCODED_BYTES_MAX)
 
-    async def first(
-        self, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT], *, in_parts: bool
-    ) -> bytes:
-        """Return the RPC response for a result: its first part, or all of it unless `in_parts` is true.
-
-        Raises LimitExceeded if a response would exceed 64 MiB.
-        """
+    async def first(self, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
+        """Return the RPC response with the first part of a result."""
         rows = _rows_of(answer.value)
         if fits_one_step(rows):
             return encode_read_response(query, answer)
-        if in_parts:
-            return await self._part(rows, 0, answer.meta)
-        value, end = await self._encode(rows, 0, WIRE_BYTES_MAX)
-        if end < len(rows):
-            raise LimitExceeded(
-                f"the result is larger than {WIRE_BYTES_MAX} bytes, which is the limit for older agents: upgrade the "
-                "agent and the servers that forward this read, or read less at a time"
-            )
-        return await in_a_slice(lambda: encode(ReadResponse(value, answer.meta)))
+        return await self._part(rows, 0, answer.meta)
 
     async def following(self, part: Part) -> bytes | None:
         """Return the RPC response for a later part, or None if this server does not hold the result."""
@@ -105,7 +90,7 @@ class ResultSender:
         return await self._part(held.rows, part.start, ReadMeta(1), held)  # the reader uses the first part's metadata
 
     async def _part(self, rows: Sequence[object], start: int, meta: ReadMeta, held: _HeldResult | None = None) -> bytes:
-        value, end = await self._encode(rows, start, PART_BYTES)
+        value, end = await self._encode(rows, start)
         if end == len(rows):
             return encode(ReadResponse(value, meta, start))
         if held is None:
@@ -114,9 +99,9 @@ class ResultSender:
                 self._held.put(key, held, max(len(rows), _HELD_ROWS_MIN) // 2)
         return encode(ReadResponse(value, meta, start, Part(held.result_id, end)))
 
-    def _encode(self, rows: Sequence[object], start: int, bytes_min: int) -> Awaitable[tuple[bytes, int]]:
-        key = id(rows), start, bytes_min
-        return self._parts.result(key, lambda: run_sliced(_encode_part(rows, start, bytes_min)), pinned=rows)
+    def _encode(self, rows: Sequence[object], start: int) -> Awaitable[tuple[bytes, int]]:
+        key = id(rows), start
+        return self._parts.result(key, lambda: run_sliced(_encode_part(rows, start)), pinned=rows)
 
 
 def missing_part_error() -> NotFound:
@@ -171,7 +156,5 @@ async def _receive_parts(codec: Codec[Any], first: ReadResponse, send: Callable[
         if part.rest.start != len(rows):
             raise ProtocolError(f"the next part of a result starts at row {part.rest.start}, not at row {len(rows)}")
         part = _RESPONSES.decode(await send(part.rest))
-        if part.start != len(rows):  # an older server took over, and ran the query again
-            raise missing_part_error()
         rows += _rows_of(await in_a_slice(partial(codec.decode, part.value)))
     return TransactionAnswer(tuple(rows)) if isinstance(value, TransactionAnswer) else tuple(rows)

@@ -24,10 +24,10 @@ def require_role(call: Call[object], caller: Caller, *, datacenter: str, is_clos
     calls, because a forwarding server is trusted to have checked the original caller.
     """
     if caller.role in ("unknown", "outsider"):
-        if (is_closed or caller.role == "outsider") and not _is_self_authenticating(call):
+        if (is_closed or caller.role == "outsider") and not is_self_authenticating(call):
             raise Refused(
                 "this cluster accepts calls only from agents with a certificate, and this agent presented none: "
-                "upgrade it, or admit it with `mesh join-token create`"
+                "admit it with `mesh join-token create`"
             )
         return
     name = f"{caller.node or 'this agent'} of datacenter {caller.datacenter}"
@@ -43,7 +43,7 @@ def require_role(call: Call[object], caller: Caller, *, datacenter: str, is_clos
         raise Refused(f"{name} is not a server, and {type(call).__name__} is for servers only")
 
 
-def _is_self_authenticating(call: Call[object]) -> bool:
+def is_self_authenticating(call: Call[object]) -> bool:
     """Return whether a caller without a certificate may make this call even when mTLS is required.
 
     The call's handler checks any credentials that the call itself contains.

@@ -8,11 +8,13 @@ import ssl
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable, Sequence
+from functools import partial
 from typing import NamedTuple
 
 import trio
 
 from agent.common.rpc.caller import OUTSIDER, UNKNOWN, Caller
+from agent.common.rpc.calls import CALLS
 from agent.common.rpc.connection import (
     IN_FLIGHT_MAX,
     PING_INTERVAL_S_MAX,
@@ -56,12 +58,13 @@ from agent.common.rpc.intake import (
     Starting,
 )
 from agent.common.rpc.port_tls import TLS_RECORD, PortTls
+from agent.common.rpc.roles import is_self_authenticating
 from agent.common.rpc.tls_stream import PeerCertificate, TlsStream
 from agent.system.gate import BATCH_MAX, REQUESTS, WAKE_UPS
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.batch_listener import BatchListener
 from agent.system.net.spare_descriptors import KEPT_BY_RPC, refill_spares
-from mesh.errors import InvalidIdentity, LimitExceeded, MeshError, OutcomeUnknown, ProtocolError, Unreachable
+from mesh.errors import InvalidIdentity, LimitExceeded, MeshError, OutcomeUnknown, ProtocolError, Refused, Unreachable
 
 _LOG = logging.getLogger("mesh.rpc")
 Handler = Callable[[bytes, Caller], Awaitable[bytes]]
@@ -69,8 +72,6 @@ RaftReceiver = Callable[[str, bytes], None]
 SubscriptionHandler = Callable[[FrameStream, trio.abc.Stream, trio.SocketStream, Caller], Awaitable[None]]
 HANDSHAKE_DEADLINE_S = 5.0  # Consul's default
 CONNECTIONS_PER_IP_MAX = 100  # Consul's default
-CONNECTIONS_MAX = 4096  # deprecated and without effect: `agent.system.capacity` derives the limit
-DESCRIPTOR_SHARE = 4  # deprecated and without effect, like CONNECTIONS_MAX
 PINGS_PER_S = 50  # the rate of keepalive pings that the server asks all its clients together to stay below
 # From here on, pings are so rare that a late heartbeat shows a frozen server as early, and agents may leave most out.
 QUIET_CONNECTIONS_MIN = 15 * PINGS_PER_S
@@ -313,7 +314,16 @@ class RpcServer:
             caller = OUTSIDER if certificate is None and self._is_outsider(peer) else self._tls.caller(certificate)
         except InvalidIdentity as error:
             return UNKNOWN, str(error)
-        return caller, self._tls.refusal(caller, purpose)
+        release_problem = "" if purpose is Purpose.CALLS else self._tls.release_problem(caller, peer)
+        return caller, release_problem or self._tls.refusal(caller, purpose)
+
+    def _handle_call(self, peer: str, body: bytes, caller: Caller) -> Awaitable[bytes]:
+        """Serve a call. An agent that is too old may make only those by which it is admitted after its upgrade."""
+        reason = "" if self._tls is None else self._tls.release_problem(caller, peer)
+        if reason and not is_self_authenticating(CALLS.decode(body)):
+            self._repeats.warning("too old", "rejected a call from %s: %s", peer, reason)
+            raise Refused(reason)
+        return self._handler(body, caller)
 
     def _recheck_connections(self) -> None:
         """Close connections that the changed trust settings no longer allow.
@@ -344,7 +354,8 @@ class RpcServer:
             unfinished=self._unfinished,
             gate=REQUESTS,
         )
-        connection = _ServerConnection(frames, self._handler, self.counters, opened.peer, opened.caller, self._pong)
+        handler = partial(self._handle_call, opened.peer)
+        connection = _ServerConnection(frames, handler, self.counters, opened.peer, opened.caller, self._pong)
         connection.is_draining = self._is_draining
         self._open[scope] = opened._replace(calls=connection)
         self._callers.add(connection)
@@ -411,7 +422,7 @@ class RpcServer:
         if first is None:
             return
         hello = HELLO.decode(first, bytes_max=HELLO_BYTES_MAX)
-        if self._node_id and hello.receiver_id not in ("", self._node_id):
+        if self._node_id and hello.receiver_id != self._node_id:
             # The messages assume the other server's log, and one sent by this server could make it step down.
             raise ProtocolError(
                 f"received raft messages for server {hello.receiver_id[:64]!r}, which no longer has this address"

@@ -4,6 +4,7 @@ Responses are not cached, because every client would then get the same instance.
 """
 
 import logging
+import math
 import random
 from collections.abc import Awaitable, Callable
 from functools import partial
@@ -108,6 +109,8 @@ class Resolver:
             consistency="stale" if settings.allow_stale else "default",
             max_stale_s=settings.max_stale_s if settings.allow_stale else None,
         )
+        configured_age_s = settings.max_stale_s if settings.allow_stale else 0.0
+        self._stored_age_s_max = math.inf if settings.sets_use_cache else configured_age_s
 
     def question(self, message: bytes, client: str, *, tcp: bool) -> Question:
         """Decode the DNS query in `message`, which came from the IP address `client`.
@@ -130,8 +133,8 @@ class Resolver:
                 known = backend.read_at_once(query, self._options)
                 if known is None:
                     return None
-                if self._cache is not None and backend is first:
-                    self._cache.note(query, known, Lookup(token=token, needs_index=False))
+                if self._cache is not None and backend is first and self._stored_age_s_max:
+                    self._cache.note(query, known, self._lookup(token))
                 self._note_hidden(question, known.meta)
                 backend = with_captured(backend, known.value)
                 query = steps.send(known.value)
@@ -167,18 +170,23 @@ class Resolver:
         is_own = not token and (client.startswith("127.") or client == "::1") and self._serves_host()
         return None if is_own else token
 
+    def _lookup(self, token: str | None) -> Lookup:
+        return Lookup(token=token, max_age_s=self._stored_age_s_max, needs_index=False)
+
     def _backend_for(self, token: str | None) -> Backend:
         return self._backend if token is None else self._backend.on_behalf(token)
 
     def _reader(self, question: Question) -> Callable[[ReadQuery[object]], Awaitable[object]]:
         token = self._token_for(question)
         first = backend = self._backend_for(token)
-        lookup = Lookup(token=token, needs_index=False)
+        lookup = self._lookup(token)
 
         async def ask_servers(query: ReadQuery[object], options: ReadOptions) -> Answer[object]:
             # The entries of `?cached` serve the reads that no subscription may serve, and tokens that are not stored.
-            if self._cache is not None and (not allows_stale(options) or self._cache.rights(lookup) is None):
-                return await self._cache.read_cached(query, options, token)
+            # They can be behind the servers, so only an explicit `use_cache` selects them.
+            cache = self._cache if self._settings.sets_use_cache else None
+            if cache is not None and (not allows_stale(options) or cache.rights(lookup) is None):
+                return await cache.read_cached(query, options, token)
             return await backend.read(query, options), None
 
         async def read(query: ReadQuery[object]) -> object:

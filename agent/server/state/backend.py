@@ -363,7 +363,7 @@ class ServerBackend(RpcBackend):
         return await self._guard.seen_in_slices(authorizer, query, result)
 
     def _read_at_leader(
-        self, query: ReadQuery[object], options: ReadOptions, principal: Principal, until: float, part: Part | None
+        self, query: ReadQuery[object], options: ReadOptions, principal: Principal, until: float, part: Part
     ) -> Awaitable[bytes]:
         remaining_s = max(0.0, until - trio.current_time())
         consistency = "default" if options.consistency == "stale" else options.consistency
@@ -406,12 +406,14 @@ class ServerBackend(RpcBackend):
         self._metrics.count("consul.rpc.request")
         call = CALLS.decode(body)
         require_role(call, caller, datacenter=self._datacenter, is_closed=self.is_closed())
+        if isinstance(call, ElsewhereCall):
+            self._remote.require_recent_agents(call, caller.datacenter)
         if caller.role != "server" or caller.datacenter != self._datacenter:  # local servers name the caller
             call = call.said_by(replace(call.asker, agent=caller.node or ANY_NODE))
         return await self._handle_call(call)
 
     async def _handle_call(self, call: Call[object]) -> bytes:
-        if isinstance(call, ReadCall) and call.part is not None and call.part.result_id:
+        if isinstance(call, ReadCall) and call.part.result_id:
             # The read was counted and authorized with its first part.
             return await self._admit_read(call, partial(self._read_on, call, call.part))
         self._limits.check_call(call)
@@ -452,7 +454,7 @@ class ServerBackend(RpcBackend):
             async def attempt() -> bytes:
                 if self._reads.may_answer(options):
                     result = await self._read_locally(query, options, principal, until)
-                    return await self._sender.first(query, result, in_parts=call.part is not None)
+                    return await self._sender.first(query, result)
                 if call.forwarded:
                     raise NotLeader(self._leader.leadership.leader_id)
                 return await self._read_at_leader(query, options, principal, until, call.part)

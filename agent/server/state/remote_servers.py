@@ -1,5 +1,6 @@
 """The servers of remote datacenters, as known from the WAN pool, and RPC calls to them."""
 
+import logging
 import random
 from collections.abc import Callable, Iterator
 
@@ -9,14 +10,15 @@ from msgspec.structs import replace
 from agent.cluster.gossip.servers import ServerList, ServerMember, parse_server
 from agent.cluster.state.backends.formats import require_supported_by_live_servers
 from agent.common.rpc import RpcPool
-from agent.common.rpc.calls import CALLS, AclNewsCall, ApplyCall, ElsewhereCall, ReadCall
+from agent.common.rpc.calls import CALLS, ApplyCall, ElsewhereCall, EntryBatchCall, ReadCall
 from agent.common.telemetry import Metrics
+from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.addresses import Address
-from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_3, OlderAgents
-from mesh.errors import DatacenterAway, OutcomeUnknown, UnknownDatacenter, Unreachable
+from mesh.agent_levels import PREVIOUS, OlderAgents
+from mesh.errors import DatacenterAway, OutcomeUnknown, Refused, UnknownDatacenter, Unreachable
 from mesh.gossip.events import GossipEvent, MemberEvent, MemberFailed
-from mesh.model.acl import AclSource
-from mesh.model.command import AclCopy
+
+_LOG = logging.getLogger("mesh.replication")
 
 SEARCH_S = 5.0  # time to find a responsive server; one attempt can use all of it, since a dead host sends no reset
 
@@ -30,6 +32,7 @@ class RemoteServers:
         self._pool = pool
         self._rng = rng
         self._metrics = metrics
+        self._repeats = RepeatedLog(_LOG)
         self._lists: dict[str, ServerList] = {}
         self.trusts: Callable[[str], bool] = lambda _: True
         """Callback that is true if secrets may be sent to the named datacenter."""
@@ -56,18 +59,30 @@ class RemoteServers:
         return [name for name, servers in self._lists.items() if not all(one.left for one in servers.all())]
 
     def older_agents(self) -> Iterator[OlderAgents]:
-        """Yield the oldest agents of each datacenter that may replicate this one's entries, if they are older.
-
-        Servers before 0.5.0 report nothing, and may have clients of the release before theirs.
-        """
+        """Yield an item for each datacenter that may replicate this one's entries to agents of `PREVIOUS`."""
         for name in sorted(self.datacenters()):
-            servers = self._lists[name]
-            current = [one for one in servers.all() if one.alive] or [one for one in servers.all() if not one.left]
-            reported = min((one.oldest_level for one in current if one.oldest_level), default=0)
-            if not reported:
-                yield OlderAgents(level=min(servers.oldest_level, LEVEL_0_3), datacenter=name, is_assumed=True)
-            elif reported < AGENT_LEVEL:
-                yield OlderAgents(level=reported, datacenter=name)
+            if self._oldest_level(name) == PREVIOUS.level:
+                yield OlderAgents(datacenter=name)
+
+    def require_recent_agents(self, call: ElsewhereCall, datacenter: str) -> None:
+        """Raise Refused if the call would replicate entries to a datacenter with an agent that is too old.
+
+        The servers of `PREVIOUS` admit such agents. The other calls pass, so that revoked tokens still end there.
+        """
+        level = self._oldest_level(datacenter)
+        if level is not None and level < PREVIOUS.level and isinstance(CALLS.decode(call.body), EntryBatchCall):
+            reason = (
+                f"datacenter {datacenter} has agents that are older than Mesh {PREVIOUS.name}; install {PREVIOUS.name} "
+                "on them first, or `mesh force-leave` one that is permanently down"
+            )
+            self._repeats.warning(datacenter, "rejected the replication of config entries: %s", reason)
+            raise Refused(reason)
+
+    def _oldest_level(self, datacenter: str) -> int | None:
+        """Return the lowest level that the servers of a datacenter report. Consul's servers report none."""
+        servers = self.of(datacenter)
+        current = [one for one in servers if one.alive] or [one for one in servers if not one.left]
+        return min((one.oldest_level for one in current if one.oldest_level), default=None)
 
     def of(self, datacenter: str) -> tuple[ServerMember, ...]:
         """Return the servers of one remote datacenter."""
@@ -97,9 +112,8 @@ class RemoteServers:
                 "tls status`"
             )
         request = CALLS.decode(call.body)
-        if isinstance(request, ApplyCall | AclNewsCall):  # a server that supports AclCopy also supports AclNewsCall
-            command = request.command if isinstance(request, ApplyCall) else AclCopy(AclSource())
-            require_supported_by_live_servers(command, servers)
+        if isinstance(request, ApplyCall):
+            require_supported_by_live_servers(request.command, servers)
         body = CALLS.encode(replace(call, forwarded=True))
         self._metrics.count("consul.rpc.cross-dc")
         is_blocking = request.options.min_index > 0 if isinstance(request, ReadCall) else request.wait_s > 0

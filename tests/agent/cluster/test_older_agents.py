@@ -1,4 +1,4 @@
-"""The writes and the gateways of a datacenter that still has an older agent."""
+"""Agents of the previous release are counted, and older ones are rejected."""
 
 import random
 
@@ -12,105 +12,114 @@ from agent.cluster.gossip.servers import (
     ServerList,
     agent_level,
     client_tags,
+    is_too_old,
     server_tags,
 )
-from agent.cluster.state.backends.formats import require_supported_by_live_servers
-from agent.common.rpc.calls import EdgesGathered
+from agent.common.rpc import RpcPool
+from agent.common.rpc.calls import CALLS, LinkRelayCall, StatusCall, TrustCall
 from agent.common.telemetry import Metrics
-from agent.interfaces.analysis.explanation import ExplainedRequest
-from agent.interfaces.analysis.gateway_state import GatewayReader
-from agent.interfaces.analysis.url_explanation import explain_url
 from agent.server.state.remote_servers import RemoteServers
-from mesh.agent_levels import AGENT_LEVEL, OlderAgents
-from mesh.errors import Refused, TooNew
-from mesh.gossip.events import MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated
+from mesh.agent_levels import AGENT_LEVEL, PREVIOUS, OlderAgents
+from mesh.errors import Refused
+from mesh.gossip.config import LAN
+from mesh.gossip.events import MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberRejected, MemberUpdated
+from mesh.gossip.links import Heartbeat
 from mesh.gossip.members import Member
-from mesh.model.command import Applied, ConfigEntrySet, EntriesApply
-from mesh.model.config_entry import ConfigEntry
-from mesh.model.query import ReadOptions
 from tests.support.agents.clusters import until, world
-from tests.support.gateways import gateway_api, ingresses, istio_gateways
-from tests.support.state.state_backend import MemoryBackend
 
-OLD = Member("c1", "10.0.0.1", 8301, {"role": "node", VERSION_TAG: "0.3.0"}, "alive", 1, 5, 2, 2, 5, 4)
 CURRENT = client_tags(datacenter="dc1", node_id="id", build="1.20.1")
-LIMIT = ConfigEntrySet(ConfigEntry("proxy-defaults", "global", {"Config": {"max_request_body_bytes": 100}}))
+OLDER = Member("c1", "127.0.0.1", 8301, CURRENT | {LEVEL_TAG: str(PREVIOUS.level)}, "alive", 1, 5, 2, 2, 5, 4)
+TOO_OLD = str(PREVIOUS.level - 1)
 
 
 @pytest.mark.parametrize(
-    "last", [MemberUpdated(replace(OLD, tags=CURRENT)), MemberLeft(replace(OLD, status="left")), MemberReaped(OLD)]
+    "last",
+    [MemberUpdated(replace(OLDER, tags=CURRENT)), MemberLeft(replace(OLDER, status="left")), MemberReaped(OLDER)],
 )
 def test_an_older_agent_counts_until_it_is_upgraded_or_gone(last):
     servers, seen = ServerList("dc1", random.Random(1)), []
     servers.upgrade_changes.add(lambda: seen.append(servers.oldest_level))
-    for event in (MemberJoined(OLD), MemberFailed(replace(OLD, status="failed"))):
+    for event in (MemberJoined(OLDER), MemberFailed(replace(OLDER, status="failed"))):
         servers.handle_event(event)
-        with pytest.raises(Refused, match=r"would ignore Config\.max_request_body_bytes; upgrade c1 ") as raised:
-            require_supported_by_live_servers(LIMIT, servers)
-        assert not isinstance(raised.value, TooNew)  # which would stop the Kubernetes controller's other writes
+        assert servers.older_agents() == [OlderAgents(name="c1")]
     servers.handle_event(last)
-    require_supported_by_live_servers(LIMIT, servers)
-    assert seen == [7, AGENT_LEVEL]
+    assert servers.older_agents() == []
+    assert seen == [PREVIOUS.level, AGENT_LEVEL]
 
 
 @pytest.mark.parametrize(
-    ("tags", "level"),
+    ("tags", "level", "is_rejected"),
     [
-        ({}, None),
-        ({"build": "1.20.1:920cc7c6"}, None),
-        ({"build": "1.20.1:mesh"}, 4),
-        ({VERSION_TAG: "0.4.0.dev1+g1"}, 8),
-        ({VERSION_TAG: "2026.1", "ixn": "deny"}, 7),  # a distribution's own version number
-        ({VERSION_TAG: "0.3.0", LEVEL_TAG: "12"}, 12),
-        (CURRENT, AGENT_LEVEL),
+        ({}, None, False),
+        ({"build": "1.20.1:920cc7c6"}, None, False),
+        ({"build": "1.20.1:mesh"}, 0, True),
+        ({"build": "1.20.1:mesh", VERSION_TAG: "2026.1"}, 0, True),
+        (CURRENT | {LEVEL_TAG: TOO_OLD}, PREVIOUS.level - 1, True),
+        (OLDER.tags, PREVIOUS.level, False),
+        (CURRENT, AGENT_LEVEL, False),
+        (CURRENT | {LEVEL_TAG: str(AGENT_LEVEL + 1)}, AGENT_LEVEL + 1, False),
     ],
 )
-def test_an_advertised_level_counts_and_serf_and_consul_have_none(tags, level):
-    assert agent_level(tags) == level
+def test_only_a_mesh_agent_below_the_previous_level_is_too_old(tags, level, is_rejected):
+    assert (agent_level(tags), is_too_old(tags)) == (level, is_rejected)
 
 
-def test_a_secondary_counts_with_its_oldest_agent_and_as_older_while_it_reports_none():
+def test_a_secondary_counts_with_the_oldest_agent_that_its_live_servers_report():
     remote = RemoteServers("dc1", None, random.Random(1), Metrics(lambda: 0.0))
 
-    def update(name, datacenter, more, event=MemberUpdated, status="alive"):
-        tags = server_tags(datacenter=datacenter, node_id=name, rpc_port=8300, expect=1, build="1.20.1") | more
-        remote.handle_event(event(replace(OLD, name=f"{name}.{datacenter}", tags=tags, status=status)))
+    def update(name, datacenter, oldest, event=MemberUpdated, status="alive"):
+        tags = server_tags(datacenter=datacenter, node_id=name, rpc_port=8300, expect=1, build="1.20.1")
+        member = replace(OLDER, name=f"{name}.{datacenter}", tags=tags | {OLDEST_TAG: str(oldest)}, status=status)
+        remote.handle_event(event(member))
         return list(remote.older_agents())
 
-    assert update("s1", "dc1", {LEVEL_TAG: "4"}) == []
-    assert update("s1", "dc2", {LEVEL_TAG: "8"}) == [OlderAgents(level=7, datacenter="dc2", is_assumed=True)]
-    assert update("s2", "dc2", {OLDEST_TAG: "8"}) == [OlderAgents(level=8, datacenter="dc2")]
-    assert update("s2", "dc2", {OLDEST_TAG: "8"}, MemberLeft, "left")[0].is_assumed
-    assert update("s1", "dc2", {OLDEST_TAG: str(AGENT_LEVEL)}) == []
+    assert update("s1", "dc1", PREVIOUS.level) == []
+    assert update("s1", "dc2", AGENT_LEVEL) == []
+    assert update("s2", "dc2", PREVIOUS.level) == [OlderAgents(datacenter="dc2")]
+    assert update("s2", "dc2", PREVIOUS.level, MemberLeft, "left") == []
 
 
-async def test_the_leader_rejects_such_a_limit_until_the_older_agent_has_left():
-    async with world(expect=1) as cluster:
-        leader = await cluster.start_server("s1")
-        await until(lambda: leader.cluster.store.formats)
-        leader.cluster.servers.handle_event(MemberJoined(OLD))
-        with pytest.raises(Refused, match="proxy-defaults global: agents before"):
-            await leader.backend.apply(LIMIT)
-        leader.cluster.servers.handle_event(MemberLeft(replace(OLD, status="left")))
-        assert isinstance(await leader.backend.apply(LIMIT), Applied)
+async def test_a_member_that_turns_too_old_fails_and_gets_no_calls_until_it_is_upgraded():
+    async with world(expect=1, gossip=LAN) as made:
+        server, client = (await made.start_server("s1")).cluster, (await made.start_client("c1")).cluster
+        await until(lambda: client.port.shown.is_certified and client.has_leader())
+
+        def status():
+            return next(member.status for member in server.members() if member.name == "c1")
+
+        client.publish_tag(LEVEL_TAG, TOO_OLD)
+        await until(lambda: status() == "failed" and not client.has_leader())  # its subscription stream was closed
+        with pytest.raises(Refused, match=f"c1 runs Mesh .*; install {PREVIOUS.name} on it first"):
+            await client.backend.ask(StatusCall())
+
+        client.publish_tag(LEVEL_TAG, str(PREVIOUS.level))
+        await until(lambda: status() == "alive" and client.has_leader())
+        await client.backend.ask(StatusCall())
 
 
-@pytest.mark.parametrize(
-    "manifests",
-    [
-        (istio_gateways.gateway(), istio_gateways.routes("shop", [ingresses.HOST], istio_gateways.to("api"))),
-        (ingresses.ingress_class(), ingresses.ingress("api")),
-    ],
-    ids=["istio", "ingress"],
-)
-@pytest.mark.parametrize("has_older_agents", [False, True])
-async def test_a_gateway_redirects_escaped_slashes_that_an_older_sidecar_would_not_check(manifests, has_older_agents):
-    async def gather(_service):
-        return EdgesGathered((), (), ())
+async def test_a_caller_without_a_certificate_is_recognized_by_an_address_that_no_member_shares(nursery):
+    async with world(expect=1, gossip=LAN) as made:
+        server = (await made.start_server("s1")).cluster
+        await made.wait_for_leader()
+        pool, address = RpcPool(random.Random(1)), ("127.0.0.1", server.rpc_port)
+        await nursery.start(pool.run)
+        server.servers.handle_event(MemberRejected(OLDER, "too old"))
+        await pool.call(address, CALLS.encode(StatusCall()), timeout_s=30)  # the server has that address too
 
-    backend = MemoryBackend()
-    await backend.apply(EntriesApply(tuple(one.entry for one in gateway_api.read(*manifests).accepted)))
-    state = await GatewayReader("dc1", lambda: 0.0, lambda: has_older_agents).read(backend, ReadOptions())
-    asked = ExplainedRequest("", "", url=f"http://{ingresses.HOST}/admin%2Fx")
-    found = await explain_url(backend, state, asked, (), datacenter="dc1", default_allow=True, gather=gather)
-    assert (found.admission.status == 307) == has_older_agents
+        await server.leave()
+        with pytest.raises(Refused, match="too old"):
+            await pool.call(address, CALLS.encode(StatusCall()), timeout_s=30)
+        await pool.call(address, CALLS.encode(TrustCall()), timeout_s=30)
+
+
+async def test_a_relayed_heartbeat_of_an_agent_that_is_too_old_makes_no_member():
+    async with world(expect=1, gossip=LAN) as made:
+        server = (await made.start_server("s1")).cluster
+
+        async def relay(level):
+            member = replace(OLDER, port=0, tags=CURRENT | {LEVEL_TAG: level})
+            await server.backend.ask(LinkRelayCall(heartbeats=(Heartbeat(member=member, run=level, sequence=1),)))
+            return {member.name for member in server.members()}, bool(server.servers.rejected.reason_for("dc1", "c1"))
+
+        assert await relay(TOO_OLD) == ({"s1"}, True)
+        assert await relay(str(PREVIOUS.level)) == ({"s1", "c1"}, False)

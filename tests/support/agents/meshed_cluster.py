@@ -60,15 +60,11 @@ class Meshed:
 def meshed(
     folder: Path, *flags: str, api_on_all: bool = False, proxies: Proxies | None = None, **options: object
 ) -> Iterator[Meshed]:
-    """Three servers and two clients; `api` on both clients, or on every agent.
-
-    The cluster has the defaults of a new one, unless it runs the `checkout` of an earlier release.
-    """
+    """Three servers and two clients; `api` on both clients, or on every agent."""
     with cluster_of(folder, *flags, **options) as cluster:
         made = Meshed(cluster, cluster.agents if api_on_all else cluster.clients, proxies)
         try:
-            if "checkout" not in options:
-                cluster.servers[0].store_defaults()
+            cluster.servers[0].store_defaults()
             made.register()
             yield made
         finally:

@@ -20,6 +20,7 @@ from typing import TypeVar
 import trio
 
 from agent.host.workers.process import WorkerDirectory, stored_groups
+from mesh.state.migrations.defaults import STORED_DEFAULTS
 from tests.support import crashes
 from tests.support.agents.workers import cpu_seconds
 from tests.support.crashes.logs import WORKER_DOWN
@@ -133,8 +134,6 @@ class AgentProcess:
             command.append(f"-data-dir={self.data_dir}")
         if not any(flag.startswith("-proxy-workers") for flag in self.flags):
             command.append("-proxy-workers=2")  # whatever machine this is
-        if "-dev" in self.flags and self._checkout == _ROOT:  # start without entries, unless a later flag overrides it
-            command.append('-hcl=connect { initial_protocol = "" }')
         return command
 
     def start(self, *more: str) -> None:
@@ -254,7 +253,7 @@ class AgentProcess:
     def wait_for_proxies(self, *, strict: bool = True) -> None:
         """Wait until all proxies enforce the writes so far, as commands do.
 
-        Unless it is `strict`, a host may also reject them, or be too old to confirm them.
+        Unless it is `strict`, a host may also reject them.
         """
         status, body = self.request("GET", f"/v1/mesh/propagation?timeout={DEADLINE_S}s", timeout_s=2 * DEADLINE_S)
         assert status == 200, body
@@ -262,9 +261,10 @@ class AgentProcess:
         assert result["Complete"] if strict else all(node["State"] != "lagging" for node in result["Nodes"]), body
 
     def store_defaults(self) -> None:
-        """Give the agent's cluster the defaults of a new one, as `mesh defaults -update` does."""
+        """Store the settings that the test's `opposite_setting` chooses. Without that mark, nothing is written."""
         entry = defaults_entry()
-        self.put("/v1/config", {"Kind": entry.kind, "Name": entry.name, **entry.body})
+        if entry.body["Config"] != STORED_DEFAULTS:
+            self.put("/v1/config", {"Kind": entry.kind, "Name": entry.name, **entry.body})
 
     # -- its services
 

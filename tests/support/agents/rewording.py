@@ -11,8 +11,8 @@ from click.testing import CliRunner
 from agent.cli.main import cli
 from mesh.errors import CODE_HEADER
 
-# It matches the patterns for older agents, so it also shows a fallback that ignores the cause.
-REWORDED = "Envoy rejected: already in use; no Envoy is connected; cannot decrypt an earlier release; ACL not found"
+# It matches the patterns for Consul's texts, so it also shows a fallback that ignores the code or the cause.
+REWORDED = "Envoy rejected: already in use; no Envoy is connected; cannot decrypt; ACL not found"
 # Fields with several words that are names, or the fix itself.
 _KEPT = {"Name", "FailingCheck", "Subject", "Advice", "Fix"}
 

@@ -16,15 +16,13 @@ from agent.cluster.state.request_limits import CallRate
 from agent.cluster.subscriptions.views import Views
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, Call, EdgesPollCall, EdgesRequest, ElsewhereCall
-from agent.common.rpc.failures import unknown_to_server
 from agent.common.telemetry import Metrics
 from agent.system.backoff import Backoff
 from agent.system.net.addresses import join_address
 from agent.system.retry_queue import RetryQueue
 from mesh.errors import Code, LimitExceeded, MeshError, NoLeader, NotLeader, OutcomeUnknown, Throttled, Unreachable
-from mesh.model.command import AclModeSet, Command, CommandResult
-from mesh.model.formats import knows
-from mesh.model.query import IndexedResult, ListScopedEntries, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.command import Command, CommandResult
+from mesh.model.query import IndexedResult, QueryResultT, ReadOptions, ReadQuery
 
 _LOG = logging.getLogger("mesh.client")
 
@@ -84,10 +82,9 @@ class ClientBackend(RemoteBackend):
             self._servers.rebalance()
 
     @property
-    def may_judge(self) -> bool:
-        """True if the server that this client currently uses runs a version that supports ACLs."""
-        server = self._servers.preferred()
-        return server is not None and knows(server.formats, AclModeSet.__name__)
+    def has_server(self) -> bool:
+        """True if this client knows a live server of its cluster."""
+        return self._servers.preferred() is not None
 
     async def apply(self, command: Command) -> CommandResult:
         """Commit a command through the leader and wait until the leader has applied it."""
@@ -116,9 +113,6 @@ class ClientBackend(RemoteBackend):
             result = await self._views.read(query, options, self._principal.token)
             if result is not None:
                 return result
-            if isinstance(query, ListScopedEntries) and not self._views.is_offered:
-                # Blocking queries would deliver a policy that moves between scopes as two changes, with a gap between.
-                raise unknown_to_server("a server", "config entries by scope need subscriptions")
             options = replace(options, wait_s=max(0.0, until - trio.current_time()))
         return await super().read(query, options)
 
@@ -176,9 +170,8 @@ class ClientBackend(RemoteBackend):
                 error = failed
             except (NoLeader, NotLeader) as leaderless:
                 # An election ends within the hold time and moves no client. After that, the server may be cut off or
-                # not in Raft, or it has restarted and another can still serve stale reads. A replica stays leaderless
-                # under a leader of an older release.
-                if trio.current_time() >= until or (server is not None and server.is_replica):
+                # not in Raft, or it has restarted and another can still serve stale reads.
+                if trio.current_time() >= until:
                     self._report(server, leaderless)
                 error = leaderless
             if trio.current_time() >= until or (server is None and self.is_alone()):

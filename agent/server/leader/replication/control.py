@@ -11,7 +11,6 @@ from msgspec.structs import replace
 from agent.cluster.acl.replication_reports import visible_report
 from agent.common.rpc.calls import ReplicationCall, ReplicationReport
 from agent.server.leader.replication.follower import EntryFollower, in_thread
-from agent.server.leader.replication.follower import ResultT as ResultT
 from agent.server.leader.token_copies import AclReplicator
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.errors import DatacenterAway, Refused

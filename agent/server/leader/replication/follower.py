@@ -11,13 +11,11 @@ import trio
 from msgspec.structs import replace
 
 from agent.common.rpc.calls import EntryBatchCall
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.server.leader.replication.pause import Pause
 from agent.server.state.watches import Watches
 from agent.system.backoff import Backoff
-from mesh.errors import DatacenterAway, MeshError, Refused, TooNew
+from mesh.errors import DatacenterAway, MeshError, Refused
 from mesh.model.command import Command, CommandResult, EntriesApply, Rejected, ReplicationSet
-from mesh.model.formats import knows
 from mesh.model.intention import IntentionAction
 from mesh.model.replication import Batch, Cursor, PlannedChange
 from mesh.state import overrides
@@ -112,8 +110,6 @@ class EntryFollower:
         while self.primary and not self._store.cluster_id and not self._store.replicas.state.set_index:
             try:
                 await self.commit(ReplicationSet("initial"))
-            except TooNew:
-                return  # `mesh check` suggests opting in
             except MeshError as error:
                 _LOG.debug("turning on replication: %s", error)
                 await trio.sleep(RETRY_S_MIN)
@@ -209,14 +205,8 @@ class EntryFollower:
                 batch = await self._call(call)
         except trio.TooSlowError:
             raise DatacenterAway(f"datacenter {self.primary} did not respond within {timeout_s:g} s") from None
-        except MeshError as error:
-            if is_unknown_to_server(error):
-                raise Refused(f"{self.primary} runs an earlier release of Mesh: upgrade its servers") from None
-            raise
         require_acceptable(self._store, batch)
-        if knows(self._store.formats, "Primary.restore_id"):
-            return batch
-        return replace(batch, primary=replace(batch.primary, restore_id=""))
+        return batch
 
     async def commit(self, command: Command) -> None:
         """Commit a command on this leader. Raises Refused if it has no effect."""

@@ -117,7 +117,7 @@ class Servers:
         self.known = {"anonymous": (), "s": (READ,)}
         self.asked: list[str] = []
         self.is_away = False
-        self.may_judge = True
+        self.has_server = True
         self.changed = trio.Event()
 
     async def read(self, query: object, options: object) -> IndexedResult[AclMode]:
@@ -224,7 +224,7 @@ async def test_a_host_that_was_down_when_acls_were_enabled_learns_the_mode_befor
 
 async def test_no_request_is_authorized_against_acls_when_there_is_no_server(autojump_clock, nursery):
     servers = Servers("deny")
-    servers.is_away, servers.may_judge = True, False
+    servers.is_away, servers.has_server = True, False
     resolver = ClientResolver(servers, random.Random(1), data_dir="", down_policy="extend-cache")
     await nursery.start(resolver.run)
     assert await AuthorizerLookup(resolver, Usage()).rights(Principal("")) is ALLOW_ALL

@@ -44,12 +44,12 @@ def web_and(*rules):
 
 
 class Servers(StateBackend):
-    """A CA behind the servers' permission check. With `is_old`, the request loses its namespace on the way."""
+    """A CA behind the servers' permission check."""
 
     def __init__(self):
         super().__init__(WallClock(NOW_S))
         self.tokens = {None: AgentAuthorizer("host"), "plain": web_and(), "prod": web_and(write("/ns/prod/sa/web"))}
-        self.token, self.is_old = None, False
+        self.token = None
 
     def on_behalf(self, token):
         found = copy.copy(self)
@@ -57,7 +57,7 @@ class Servers(StateBackend):
         return found
 
     async def sign_leaf(self, csr_der, namespace="", service_account=""):
-        call = SignLeafCall(csr_der) if self.is_old else SignLeafCall(csr_der, namespace, service_account)
+        call = SignLeafCall(csr_der, namespace, service_account)
         require_call(self.fsm.store, self.tokens[self.token], call)
         return await super().sign_leaf(csr_der, call.namespace, call.service_account)
 
@@ -178,19 +178,6 @@ async def test_a_denied_namespace_is_logged_once_and_obtained_after_a_grant(auto
     await trio.sleep(leaves.UNVERIFIED_RETRY_S[1] + 1)
     assert stated_in(manager.current("web", declared).issued) == ("prod", "")
     assert manager.namespace_problem("web", declared) == ""
-
-
-async def test_an_older_server_still_gives_a_leaf(autojump_clock, servers, nursery):
-    servers.is_old = True
-    manager, declared = await started(servers, nursery), Declaration("prod", token="prod")
-    manager.hold("web", declared)
-    first = await manager.leaf("web", declaration=declared)
-    await trio.sleep(600)
-    assert (manager.current("web", declared), stated_in(first.issued)) == (first, ("", ""))
-    assert "upgrade all servers" in manager.namespace_problem("web", declared)
-    servers.is_old = False
-    await trio.sleep(leaves.UNVERIFIED_RETRY_S[1] + 1)
-    assert stated_in(manager.current("web", declared).issued) == ("prod", "")
 
 
 @pytest.mark.slow

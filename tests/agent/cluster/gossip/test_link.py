@@ -3,7 +3,6 @@
 import pytest
 from msgspec.structs import replace
 
-from agent.cluster.gossip.servers import LEVEL_TAG
 from agent.common.rpc.calls import (
     CALLS,
     AgentTlsCall,
@@ -17,7 +16,6 @@ from agent.common.rpc.calls import (
 from agent.interfaces.analysis.checks.cluster import AgentSelf
 from agent.interfaces.analysis.checks.connection import check_connection
 from mesh.acl.agents import ANY_NODE
-from mesh.agent_levels import AGENT_LEVEL, LEVEL_0_4
 from mesh.ca.agents import is_signed_by, load_pem
 from mesh.errors import Refused
 from mesh.gossip.config import LAN
@@ -34,15 +32,6 @@ async def start_linked(made, server):
     await linked.gossip.join([f"127.0.0.1:{server.rpc_port}"])
     await until(lambda: "pod" in {one.name for one in server.members()})
     return linked
-
-
-async def test_a_linked_agent_follows_the_level_of_the_oldest_gossiping_client():
-    async with world(expect=1, gossip=LAN) as made:
-        server, old = (await made.start_server("s1")).cluster, (await made.start_client("old")).cluster
-        linked = await start_linked(made, server)
-        for level in (LEVEL_0_4, AGENT_LEVEL):
-            old.publish_tag(LEVEL_TAG, str(level))
-            await until(lambda level=level: linked.servers.oldest_level == level)
 
 
 async def test_a_client_can_send_only_its_own_heartbeat_as_a_client():

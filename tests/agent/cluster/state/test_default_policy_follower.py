@@ -7,16 +7,12 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.intention_default import IntentionDefault
-from agent.common.rpc.failures import error_to_failure, failure_to_error
-from mesh.errors import NoLeader, ProtocolError, Unreachable
-from mesh.model.ca import CaConfig
+from mesh.errors import NoLeader, Unreachable
 from mesh.model.command import IntentionDefaultSet
 from mesh.model.query import GetIntentionDefault
 from tests.support.credentials.certificates import NOW_S
 from tests.support.sidecars.managed_sidecars import WEB, WEB_PROXY, Agent, running, settle
 from tests.support.state.state_backend import StateBackend, WallClock
-
-OLDER = failure_to_error(error_to_failure(1, ProtocolError("unknown query")), "s1")
 
 
 class Servers(StateBackend):
@@ -102,33 +98,3 @@ async def test_after_a_restart_only_a_leader_lifts_a_deny(autojump_clock, nurser
     servers.has_leader = True
     await settle(120)
     assert restarted.policy == follower(servers, data_dir=tmp_path).displayed == "allow"
-
-
-async def test_with_older_servers_an_agent_allows_as_before_until_they_are_upgraded(autojump_clock, nursery, servers):
-    servers.policy_error = OLDER
-    default = follower(servers)
-    nursery.start_soon(default.run)
-    await settle()
-    assert default.policy == "allow"
-    assert not await follower(servers, own="deny").allows_in(servers)
-    servers.policy_error = None
-    await servers.apply(IntentionDefaultSet("deny"))
-    await settle(15)
-    assert default.policy == "deny"
-    servers.policy_error = OLDER
-    await settle(120)
-    assert default.policy == "deny"
-
-
-async def test_a_deny_is_inherited_although_the_upgraded_servers_then_change_their_roots(
-    autojump_clock, nursery, servers
-):
-    servers.policy_error = OLDER
-    default = follower(servers)
-    nursery.start_soon(default.run)
-    await settle(1)
-    servers.policy_error = None
-    await servers.apply(IntentionDefaultSet("deny"))
-    await servers.authority.configure(CaConfig(settings={"PrivateKeyType": "ec", "PrivateKeyBits": 384}))
-    await settle(15)
-    assert default.policy == "deny"

@@ -6,8 +6,7 @@ import trio
 
 from agent.cluster.acl.resolver import ServerResolver
 from agent.cluster.state.guard import AuthorizerLookup, Guard
-from agent.common.rpc import result_parts
-from agent.common.rpc.calls import OWN, Part, ReadResponse, decode_read_response, encode_read
+from agent.common.rpc.calls import OWN, Part, ReadResponse, encode_read
 from agent.common.rpc.result_parts import HELD_S, PART_BYTES, ResultReceiver, ResultSender, missing_part_error
 from agent.system.cluster_time import ClusterTime
 from mesh.acl.authorizer import AclAuthorizer
@@ -33,7 +32,7 @@ class Line:
 
     async def send(self, part: Part) -> bytes:
         if not part.result_id:
-            response = await self.sender.first(QUERY, ANSWER, in_parts=True)
+            response = await self.sender.first(QUERY, ANSWER)
         else:
             self.pauses -= 1
             await trio.sleep(self.pause_s if self.pauses >= 0 else 0)
@@ -63,22 +62,6 @@ async def test_a_read_starts_again_if_the_server_has_dropped_the_result(autojump
     assert await ResultReceiver().read(QUERY, OWN, Line(HELD_S + 1, pauses=2).send) == ANSWER
     with pytest.raises(LimitExceeded, match="interrupted 3 times"):
         await ResultReceiver().read(QUERY, OWN, Line(HELD_S + 1, pauses=3).send)
-
-
-async def test_a_read_starts_again_if_an_older_server_takes_over():
-    line, whole = Line(), await ResultSender().first(QUERY, ANSWER, in_parts=False)
-
-    async def send(part):
-        return whole if line.sizes else await line.send(part)
-
-    assert await ResultReceiver().read(QUERY, OWN, send) == ANSWER
-
-
-async def test_an_older_agent_gets_one_response_up_to_the_wire_limit(monkeypatch):
-    assert decode_read_response(QUERY, await ResultSender().first(QUERY, ANSWER, in_parts=False)) == ANSWER
-    monkeypatch.setattr(result_parts, "WIRE_BYTES_MAX", PART_BYTES)
-    with pytest.raises(LimitExceeded, match="limit for older agents"):
-        await ResultSender().first(QUERY, ANSWER, in_parts=False)
 
 
 async def test_a_filtered_result_is_shared_only_between_callers_with_the_same_permissions():

@@ -12,7 +12,7 @@ from agent.common.http.params import Params
 from agent.common.http.replies import begin, finish
 from agent.common.http.request import ApiRequest, ApiResponse, Route
 from agent.common.rpc.calls import Origin
-from agent.common.rpc.failures import error_to_failure
+from agent.common.rpc.failures import error_to_failure, failure_to_error
 from agent.common.rpc.result_parts import PART_BYTES
 from agent.common.telemetry import Metrics
 from agent.interfaces.analysis.checks.servers import AgentOverload, check_overload
@@ -159,5 +159,5 @@ def test_the_first_part_of_a_result_makes_it_costly():
     assert overload.COSTLY_BYTES <= PART_BYTES
 
 
-def test_a_rejection_has_a_kind_that_released_agents_turn_into_429():
-    assert error_to_failure(1, OverBudget(3)).kind == "LimitExceeded"
+def test_a_rejection_keeps_its_delay_over_rpc():
+    assert failure_to_error(error_to_failure(1, OverBudget(3)), "s1").retry_after_s == 3

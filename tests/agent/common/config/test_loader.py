@@ -481,3 +481,9 @@ def test_legacy_acl_keys_never_leave_the_api_open_in_silence(tmp_path: Path) -> 
         with collect_warnings(lenient=True) as warnings:
             config = loaded({**legacy, "acl": acl}, tmp_path)
         assert any("enables ACLs in Consul" in warning for warning in warnings) != config.acl.enabled
+
+
+@pytest.mark.parametrize(("given", "expected"), [(None, (True, False)), (True, (True, True)), (False, (False, True))])
+def test_lookups_are_cached_unless_the_configuration_turns_that_off(tmp_path, given, expected):
+    dns = loaded({} if given is None else {"dns_config": {"use_cache": given}}, tmp_path).dns
+    assert (dns.use_cache, dns.sets_use_cache) == expected

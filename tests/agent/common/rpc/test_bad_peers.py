@@ -28,7 +28,7 @@ from tests.support.host.deadlines import DEADLINE_S
         preface(Purpose.CALLS) + message_frame(Call(7, b"wait")) * 2,  # one ID twice
         preface(Purpose.RAFT) + b"\xff\xff\xff\xff",
         preface(Purpose.RAFT) + frame(b"not a hello"),
-        preface(Purpose.RAFT) + message_frame(Hello("x" * 5000)),
+        preface(Purpose.RAFT) + message_frame(Hello("x" * 5000, "s2")),
     ],
 )
 async def test_bad_bytes_close_that_connection_only(junk: bytes):
@@ -53,7 +53,7 @@ async def test_bad_bytes_close_that_connection_only(junk: bytes):
         (preface(Purpose.CALLS), rpc_server.SERVER_IDLE_MAX_S),
         (preface(Purpose.CALLS) + message_frame(Call(1, b"echo x"))[:-1], 12),
         (preface(Purpose.RAFT), rpc_server.HANDSHAKE_DEADLINE_S),
-        (preface(Purpose.RAFT) + message_frame(Hello("s1")) + b"\x00\x00\x00\x05abc", 12),
+        (preface(Purpose.RAFT) + message_frame(Hello("s1", "s2")) + b"\x00\x00\x00\x05abc", 12),
     ],
 )
 async def test_a_stalled_peer_is_closed(autojump_clock, sent: bytes, within_s: float):
@@ -93,7 +93,7 @@ async def test_unfinished_frames_of_all_connections_together_are_capped(monkeypa
             stream = await trio.open_tcp_stream(*address)
             streams.append(stream)
             purpose = (Purpose.CALLS, Purpose.RAFT)[number % 2]
-            start = b"" if purpose is Purpose.CALLS else message_frame(Hello("s9"))
+            start = b"" if purpose is Purpose.CALLS else message_frame(Hello("s9", "s2"))
             with contextlib.suppress(trio.BrokenResourceError):
                 await stream.send_all(preface(purpose) + start + frame(bytes(8_000_000))[:500_000])
         await until(lambda: server.counters["connections_malformed"] == 4)

@@ -1,4 +1,4 @@
-"""What goes over the wire is what the first release sent and understood."""
+"""What goes over the wire is what the previous release sends and understands."""
 
 import msgspec
 import pytest
@@ -31,11 +31,12 @@ from mesh.model.query import GetCaRoots, ReadOptions
 
 KV_DELETE = {"type": "KvDelete", "key": "k", "recurse": False, "cas_index": None}
 DEFAULTS = {"min_index": 0, "wait_s": 300.0, "consistency": "default", "max_stale_s": None}
+FIRST = [b"", 0]
 SENT = [
     (ApplyCall(KvDelete("k")), {"type": "apply", "command": KV_DELETE, "forwarded": False}),
     (
         ReadCall(GetCaRoots(), ReadOptions(), forwarded=True),
-        {"type": "read", "query": {"type": "GetCaRoots"}, "options": DEFAULTS, "part": None, "forwarded": True},
+        {"type": "read", "query": {"type": "GetCaRoots"}, "options": DEFAULTS, "part": FIRST, "forwarded": True},
     ),
     (SignLeafCall(b"x", forwarded=True), {"type": "sign_leaf", "csr_der": b"x", "forwarded": True}),
     (RenewSessionCall("s"), {"type": "renew_session", "session_id": "s", "forwarded": False}),

@@ -1,4 +1,4 @@
-"""Connections that give way to others, because agents come to speak otherwise: nothing that runs on them is lost."""
+"""Connections that give way to others, because their TLS settings change: nothing that runs on them is lost."""
 
 import random
 
@@ -15,10 +15,11 @@ from tests.support.agents.clusters import until
 
 
 class Changing:
-    """A server, and how others are to speak to it by now."""
+    """A server, and the TLS settings with which others dial it."""
 
     def __init__(self) -> None:
-        self.speaks_tls = False
+        self.is_certified = False
+        self._root = agents.create_authority(agents.new_key(), serial_number=1, now_s=0)
         self.raft: list[int] = []
         self.by_tls = self._port()
         self.server = RpcServer(self._answer, receive_raft=self._receive, tls=self._port())
@@ -26,13 +27,15 @@ class Changing:
 
     def _port(self) -> PortTls:
         key = agents.new_key()
-        shown = Shown(agents.self_signed(key, "s1", serial_number=1, now_s=0), agents.key_pem(key), is_certified=False)
+        request = agents.load_request(agents.request(key, "s1"))
+        names = {"node": "s1", "datacenter": "dc1", "cluster_id": "c"}
+        chain = agents.sign(self._root, request, "server", **names, serial_number=2, now_s=0)
         return PortTls(
-            shown,
-            AgentTrust(),
+            Shown(chain, agents.key_pem(key), is_certified=True),
+            AgentTrust(roots=(self._root.certificate_pem,)),
             datacenter="dc1",
             unix_time_s=lambda: 0.0,
-            find=lambda _: Peer("s1", "dc1", speaks_tls=self.speaks_tls, is_certified=False, pin=""),
+            find=lambda _: Peer("s1", "dc1", is_certified=self.is_certified, pin=""),
         )
 
     async def _answer(self, body: bytes, _caller: Caller) -> bytes:
@@ -48,7 +51,8 @@ class Changing:
         await self.server.serve(listeners, task_status=task_status)
 
     def change(self) -> None:
-        self.speaks_tls = not self.speaks_tls
+        self.is_certified = not self.is_certified
+        self.by_tls.vouched.clear()
         self.by_tls.tell()
 
 
@@ -82,14 +86,14 @@ async def test_a_raft_connection_follows_tls_changes_made_during_its_handshake(c
     transport = RaftTransport("s2", lambda _: changing.address, random.Random(1), tls=changing.by_tls)
     await nursery.start(transport.run)
     transport.send("s1", b"0")
-    await until(lambda: changing.server.connection_count)  # it is on its way, in the clear
+    await until(lambda: changing.server.connection_count)  # it is on its way, without a certificate
     changing.change()
 
-    def is_encrypted() -> bool:
+    def is_verified() -> bool:
         transport.send("s1", b"1")
-        return changing.raft and transport.is_encrypted()
+        return changing.raft and "s1" in changing.by_tls.vouched
 
-    await until(is_encrypted)
+    await until(is_verified)
 
 
 @pytest.mark.parametrize(("server_curve", "connections"), [("prime256v1", 1), ("secp384r1", 2)])
@@ -100,7 +104,6 @@ async def test_an_agent_offers_the_fast_curve_first_and_still_reaches_a_server_w
         "agent.common.rpc.port_tls.quick_curve", lambda: "prime256v1"
     )  # as on a host that prefers P-384
     changing = Changing()
-    changing.speaks_tls = True
     changing.server._tls.context.set_ecdh_curve(server_curve)
     await nursery.start(changing.run)
     pool = RpcPool(random.Random(1), tls=changing.by_tls)

@@ -31,7 +31,7 @@ def policy(level):
 class World:
     """A server that can be down, and one client's disk."""
 
-    may_judge = True
+    has_server = True
 
     def __init__(self, folder):
         self.backend, self.is_up, self.now_s, self.folder = MemoryBackend(), True, 1000.0, folder

@@ -149,10 +149,11 @@ class Silent(MemoryBackend):
         return await trio.sleep_forever() if self.is_silent else result
 
 
+@pytest.mark.parametrize("is_explicit", [False, True])
 @pytest.mark.parametrize("is_silent", [False, True])
-async def test_a_caching_agent_sees_changes_and_survives_an_outage(clock, is_silent):
+async def test_a_caching_agent_sees_changes_and_survives_an_outage(clock, is_silent, is_explicit):
     backend = Silent()
-    async with serving(backend, use_cache=True) as server:
+    async with serving(backend, sets_use_cache=is_explicit) as server:
         edns = question(use_edns=0)
         assert len((await ask(server, edns)).answer) == 5
         await backend.apply(Register(Node("n6", "10.0.0.6"), Service("web", "web", port=80)))
@@ -161,6 +162,17 @@ async def test_a_caching_agent_sees_changes_and_survives_an_outage(clock, is_sil
         with trio.fail_after(PATIENCE_S + 0.1):
             assert len((await ask(server, edns)).answer) == 6
         assert (await ask(server, question("n1.node.consul"))).rcode() == 2
+
+
+@pytest.mark.parametrize("settings", [{"allow_stale": False}, {"max_stale_s": 5.0}])
+@pytest.mark.parametrize("is_explicit", [False, True])
+async def test_only_an_explicit_use_cache_takes_precedence_over_a_limit_on_staleness(clock, settings, is_explicit):
+    backend = Silent()
+    async with serving(backend, sets_use_cache=is_explicit, **settings) as server:
+        assert (await ask(server)).answer
+        backend.failure = NoLeader("No cluster leader")
+        await trio.sleep(60)
+        assert bool((await ask(server)).answer) == is_explicit
 
 
 async def test_a_silent_or_stalled_client_is_disconnected(clock):

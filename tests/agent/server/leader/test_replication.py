@@ -9,7 +9,6 @@ import pytest
 import trio
 
 from agent.common.rpc.calls import CALLS, ReplicationCall, decode_result, encode_result
-from agent.common.rpc.failures import unknown_to_server
 from agent.server.leader.replication.control import ReplicationControl
 from agent.server.leader.replication.feed import EntryFeed
 from agent.server.leader.replication.follower import EntryFollower
@@ -59,7 +58,7 @@ class Leader:
 
     def __init__(self, nursery, name, cluster_id=""):
         self.name, self.store, self.index, self.upstream = name, Store(), 0, None
-        self.is_cut = self.is_old = False
+        self.is_cut = False
         self.rights = ALLOW_ALL
         self._nursery, self._registry, self._term = nursery, WatchRegistry(), trio.CancelScope()
         self._fsm, self._watches = Fsm(self.store), Watches(self._registry)
@@ -84,8 +83,6 @@ class Leader:
 
     async def _ask(self, call):
         await self._cross()
-        if self.upstream.is_old:
-            raise unknown_to_server("the server", "entry_batch")
         data = encode_result(call, await self.upstream.feed.answer(CALLS.decode(CALLS.encode(call))))
         await self._cross()
         return decode_result(call, data)
@@ -343,13 +340,3 @@ async def test_an_oversized_entry_keeps_its_version_and_does_not_stop_the_others
         primary.write(deny("large"))
         await trio.sleep(5)
         assert (secondary.actions(), secondary.follower.problem) == (primary.actions(), "")
-
-
-async def test_a_primary_of_an_earlier_release_is_reported_until_it_is_upgraded(autojump_clock):
-    async with datacenters() as (primary, secondary, _):
-        primary.is_old = True
-        await trio.sleep(5)
-        assert secondary.follower.problem == "dc1 runs an earlier release of Mesh: upgrade its servers"
-        primary.is_old = False
-        await trio.sleep(5)
-        assert secondary.follower.is_working

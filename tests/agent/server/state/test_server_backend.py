@@ -235,7 +235,7 @@ async def test_raft_messages_from_an_unknown_peer_close_its_connection_and_are_c
         term = agent.cluster.raft.status.term
         stream = await trio.open_tcp_stream("127.0.0.1", agent.cluster.rpc_port)
         vote = VoteRequest(term + 1, 1 << 40, term, pre=False, transfer=True)
-        hello = message_frame(Hello("stranger"))
+        hello = message_frame(Hello("stranger", agent.cluster.node_id))
         await stream.send_all(preface(Purpose.RAFT) + hello + frame(encode_message(vote)))
         with trio.fail_after(DEADLINE_S):
             while await stream.receive_some():
