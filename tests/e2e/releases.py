@@ -2,7 +2,6 @@
 
 import pytest
 
-from tests.support.host.size_plugin import oldest_and_newest
 from tests.tools.record_release import RELEASES
 
 
@@ -13,6 +12,4 @@ def release_param(release: str, value: object = None, marks=()):
 
 
 each_release = pytest.mark.parametrize("release", [release_param(release) for release in RELEASES])
-each_upgrade = pytest.mark.parametrize(
-    "release", [release_param(release, marks=marks) for release, marks in oldest_and_newest(RELEASES).items()]
-)
+each_upgrade = pytest.mark.parametrize("release", RELEASES[-1:])

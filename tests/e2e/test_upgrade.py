@@ -4,12 +4,12 @@ import json
 import shutil
 from pathlib import Path
 
-from mesh.model.formats import LEVEL, knows
+from mesh.model.formats import LEVEL
 from tests.e2e.releases import each_upgrade
 from tests.support.agents.processes import READY_S, AgentProcess, Cluster, wait_until
 from tests.support.host.needs import needs_history
 from tests.tools.faults import OFTEN_COMPACTED
-from tests.tools.record_release import FORMAT_LEVELS, ROOT, checkout
+from tests.tools.record_release import ROOT, checkout
 
 pytestmark = needs_history
 
@@ -75,10 +75,7 @@ def test_a_cluster_is_upgraded_server_by_server(release: str, tmp_path: Path):
         start_as(third, current)
         assert_one_state(cluster, "one")
         status, said = third.request("PUT", "/v1/resources", ROUTE)
-        if knows(FORMAT_LEVELS[release], "EntriesApply"):
-            assert status == 200, said
-        else:
-            assert (status, said[:19]) == (500, b"server s1 and serve"), said  # who would lose it
+        assert status == 200, said
 
         # The new version leads, and a server of the old one that has lost its disk learns everything from it.
         lead(cluster, third)
@@ -94,16 +91,12 @@ def test_a_cluster_is_upgraded_server_by_server(release: str, tmp_path: Path):
             start_as(agent, current)
             assert_one_state(cluster, f"upgraded-{agent.name}")
 
-        wait_until(lambda: third.request("PUT", "/v1/resources", ROUTE)[0] == 200)
         origins = [server.data_dir / "raft/origin.json" for server in servers]
         wait_until(lambda: {json.loads(one.read_bytes())["format"] for one in origins} == {1 + LEVEL})
 
         first.stop()
         start_as(first, released)
-        if FORMAT_LEVELS[release] == LEVEL:  # the formats are the same, so a rollback works
-            assert_one_state(cluster, "rolled-back")
-        else:
-            assert first.running.wait(READY_S) != 0
-            assert "run the newer version" in first.log.read_text()
+        assert first.running.wait(READY_S) != 0
+        assert "run the newer version" in first.log.read_text()
     finally:
         cluster.close()

@@ -63,7 +63,13 @@ def read_configuration(
     return msgspec.structs.replace(config, notices=tuple(notices))
 
 
-def _run(config_paths: tuple[Path, ...], config_format: str | None, hcl: tuple[str, ...], **flags: object) -> None:
+def _run(
+    config_paths: tuple[Path, ...],
+    config_format: str | None,
+    hcl: tuple[str, ...],
+    accept_upgrade: str | None,
+    **flags: object,
+) -> None:
     require_linux("agent")
     # Imported here, because `mesh agent -help` and usage errors need no event loop.
     leave_to_child()
@@ -77,19 +83,21 @@ def _run(config_paths: tuple[Path, ...], config_format: str | None, hcl: tuple[s
     try:
         read = partial(read_configuration, config_paths, config_format, hcl, flags)
         with shorten_gc_pauses(offset=secrets.randbelow(THOROUGH_EVERY)):
-            status = trio.run(_load_and_run, read, instruments=[Idle()])
+            status = trio.run(_load_and_run, read, accept_upgrade or "", instruments=[Idle()])
     except ConfigError as error:
         click.echo(f"mesh agent: {error}", err=True)
         status = 1
     sys.exit(status)
 
 
-async def _load_and_run(read: Callable[[], AgentConfig]) -> int:
+async def _load_and_run(read: Callable[[], AgentConfig], accepted_release: str) -> int:
     """Import and run the agent. Its workers load meanwhile on another core, or else while it joins."""
     with gc_paused():
         from agent.host.workers.process import stopped_groups, usable_cores
 
         config, has_other_core = read(), usable_cores() > 1
+        if config.server:
+            await _check_upgrade(config, accepted_release)
         data_dir, has_broker = Path(config.data_dir), bool(config.netns_broker)
         groups = [] if config.dev_mode else await stopped_groups(data_dir, has_broker=has_broker)
         if groups and has_other_core:
@@ -99,6 +107,25 @@ async def _load_and_run(read: Callable[[], AgentConfig]) -> int:
     if groups and not has_other_core:
         await groups[0].preload_worker(len(groups))
     return await run_agent(config, Runtime(), load_again=read)
+
+
+async def _check_upgrade(config: AgentConfig, accepted_release: str) -> None:
+    """Raise ConfigError if this server would begin an upgrade whose changes the operator has not accepted."""
+    from agent.server.raft.recovery import stored_level
+    from agent.system.process import locked_data_dir
+    from agent.upgrade.change import RELEASE
+    from agent.upgrade.outcome import record_outcome, recorded_outcome
+    from mesh.agent_levels import PREVIOUS
+
+    level = stored_level(config.raft_folder) if config.raft_folder else None
+    if level is None or level > PREVIOUS.formats or (outcome := recorded_outcome(Path(config.data_dir))) == "accepted":
+        return
+    with locked_data_dir(config.data_dir):
+        if accepted_release != RELEASE:
+            from agent.upgrade.gate import check_before_start
+
+            await check_before_start(config, outcome)
+        record_outcome(Path(config.data_dir), "accepted")
 
 
 FORMAT_OPTION = click.Option(
@@ -124,6 +151,13 @@ def _command(run: Callable[..., None]) -> click.Command:
             ),
             FORMAT_OPTION,
             click.Option(["-hcl"], help="HCL configuration fragment. May be repeated; overrides files.", multiple=True),
+            click.Option(
+                ["-accept-upgrade"],
+                metavar="VERSION",
+                envvar="MESH_ACCEPT_UPGRADE",
+                help="Let a server begin the upgrade to this version, whatever `mesh upgrade check` lists. "
+                "Default: $MESH_ACCEPT_UPGRADE.",
+            ),
             *(_option(flag) for flag in FLAGS),
         ],
         help=(

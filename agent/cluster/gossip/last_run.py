@@ -14,7 +14,7 @@ from agent.cluster.gossip.driver import GossipDriver
 from agent.cluster.gossip.servers import SERVER_ROLE
 from agent.system.backoff import backoff_s
 from agent.system.files import replace_file
-from agent.system.net.addresses import join_address
+from agent.system.net.addresses import Address, join_address, split_address
 from agent.system.ticks import tick_after
 from mesh.errors import Unreachable
 from mesh.gossip.events import MemberEvent
@@ -55,6 +55,12 @@ def _load_snapshot(path: Path | None) -> Snapshot:
 def knows_peers(data_dir: str) -> bool:
     """Return whether the agent's previous run saved any LAN peers that it can rejoin."""
     return bool(_load_snapshot(_snapshot_path(data_dir, "local")).peers)
+
+
+def saved_peers(data_dir: str, pool: str) -> list[Address]:
+    """Return the addresses of the peers that the agent's previous run saved, the servers first."""
+    saved = _load_snapshot(_snapshot_path(data_dir, pool))
+    return list(filter(None, map(split_address, {**saved.servers, **saved.peers}.values())))
 
 
 def peers_to_save(members: Sequence[Member], name: str, own: Sequence[tuple[str, int]]) -> list[Member]:

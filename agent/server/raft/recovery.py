@@ -78,6 +78,14 @@ def require_own_folder(folder: Path, datacenter: str) -> str:
     return found.cluster_id
 
 
+def stored_level(folder: Path) -> int | None:
+    """Return the format level of a raft directory's log, or None if it is new or `require_own_folder` rejects it."""
+    try:
+        return msgspec.json.decode((folder / _ORIGIN_FILE).read_bytes(), type=_Origin).format - FORMAT
+    except (OSError, ValueError):
+        return None
+
+
 def note_cluster(folder: Path, datacenter: str, cluster_id: str, level: int) -> None:
     """Record in the raft directory's `origin.json` which datacenter and cluster the directory belongs to.
 

@@ -1,0 +1,12 @@
+"""The check before an upgrade. It lists what this release does differently with the state of an earlier one.
+
+| Module | Purpose |
+|---|---|
+| `listing` | Builds the list from a state and the members. A new source of changes goes in its `_SOURCES`. |
+| `defaults`, `members` | The sources |
+| `stored_state` | Reads the state from a backup, or from a stopped server's folder |
+| `gate` | Keeps the first server from starting while the list is neither empty nor accepted |
+
+`mesh upgrade check` builds the list from a running agent's responses. The packages and the chart run that before they
+change anything. Nothing here writes to the cluster.
+"""

@@ -1,0 +1,51 @@
+"""The list of the changes that an upgrade makes to a cluster."""
+
+from collections.abc import Callable, Iterable, Iterator
+from typing import Final
+
+from agent.upgrade import defaults
+from agent.upgrade.change import Change, format_names, in_order
+from agent.upgrade.cluster import StoredCluster
+from agent.upgrade.members import Members, is_upgraded, older_members
+from mesh.agent_levels import PREVIOUS
+from mesh.state.migrations.defaults import STORED_DEFAULTS
+from mesh.state.store import Store
+
+_SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
+    defaults.deleted_values,
+    defaults.ambiguous_paths,
+    defaults.workload_egress,
+    defaults.open_ports,
+    defaults.undeclared_ports,
+    defaults.dialed_calls,
+    defaults.unhealthy_instances,
+    defaults.retry_budgets,
+    defaults.gateway_behaviour,
+    defaults.mesh_wide_tcp,
+)
+
+
+def has_begun(store: Store, members: Members) -> bool:
+    """Return whether a server of this release has run already, so that there is nothing left to check."""
+    return store.formats > PREVIOUS.formats or members.has_upgraded_server
+
+
+def list_changes(store: Store, members: Members, datacenter: str) -> list[Change]:
+    """Return what changes when the servers with this state are upgraded."""
+    cluster = StoredCluster(store, datacenter)
+    of_state = (change for source in _SOURCES for change in source(cluster))
+    return in_order((*older_members(members, datacenter), *of_state, *_secondaries(cluster, members)))
+
+
+def _secondaries(cluster: StoredCluster, members: Members) -> Iterator[Change]:
+    """Yield the datacenters that would replicate the new defaults before their own check."""
+    if cluster.store.replicas.state.is_enabled or STORED_DEFAULTS.keys() - {"protocol"} <= cluster.mesh_wide.keys():
+        return
+    remote = members.other_datacenters(cluster.datacenter).values()
+    if names := {tags.get("dc", "") for tags in remote if not is_upgraded(tags)}:
+        yield Change(
+            kind="unknown",
+            subject=f"datacenter {format_names(names)}",
+            text="if it replicates this one, it gets the new defaults without a check of its own calls",
+            fix="upgrade the secondary datacenters first",
+        )

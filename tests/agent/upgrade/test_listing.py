@@ -1,0 +1,131 @@
+"""The list of changes for the states that the releases have written, with and without their stored defaults."""
+
+import pytest
+from msgspec.structs import replace
+
+from agent.upgrade.listing import list_changes
+from agent.upgrade.members import Members
+from agent.upgrade.stored_state import state_in_backup
+from mesh.agent_levels import AGENT_LEVEL, PREVIOUS
+from mesh.model.command import PairsRecord
+from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS, ConfigEntry
+from mesh.model.pairs import Pair
+from tests.support.gateways import gateway_api
+from tests.tools.record_release import RELEASED, RELEASES
+
+
+def installed(*manifests, lacks_defaults=True):
+    """Return the previous release's cluster with containers, units and a gateway."""
+    store = state_in_backup((RELEASED / RELEASES[-1] / "installed.snap").read_bytes())
+    if lacks_defaults:
+        store.config.rows[CLUSTER_DEFAULTS] = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": {"protocol": "auto"}})
+        del store.config.rows[PROXY_DEFAULTS]
+    for manifest in manifests:
+        store.config.put_all([one.entry for one in gateway_api.read(manifest).accepted], (), 10**6, set())
+    return store
+
+
+def listed(store, members=None):
+    return {(change.kind, change.subject) for change in list_changes(store, members or Members(), "dc1")}
+
+
+def added_by(*manifests):
+    return listed(installed(*manifests)) - listed(installed())
+
+
+def resource(kind, spec, group="networking"):
+    return f"{{apiVersion: {group}.istio.io/v1, kind: {kind}, metadata: {{name: added}}, spec: {spec}}}"
+
+
+@pytest.mark.parametrize(
+    "backup", sorted(RELEASED.glob("*/*.snap")), ids=lambda path: f"{path.parent.name}-{path.stem}"
+)
+def test_each_change_of_a_recorded_state_has_a_subject_and_a_step(backup):
+    changes = list_changes(state_in_backup(backup.read_bytes()), Members(), "dc1")
+    assert all(change.subject and change.text and change.fix for change in changes)
+
+
+def test_a_cluster_that_the_previous_release_has_set_up_lists_nothing():
+    assert listed(installed(lacks_defaults=False)) == set()
+
+
+def test_a_cluster_without_the_defaults_lists_its_gateway_ingress_and_instances():
+    assert listed(installed()) >= {
+        ("rule", "gateway edge"),
+        ("unknown", "gateway edge"),
+        ("rule", "Ingress default/old"),
+        ("moved", "calls to stock"),
+        ("unknown", "calls to cart"),
+    }
+
+
+def test_an_operators_choice_is_no_change_unless_its_behaviour_is_deleted():
+    store = installed()
+    config = {"avoid_unhealthy_instances": False, "hide_error_details": False, "strict_paths": False}
+    store.config.rows[PROXY_DEFAULTS] = ConfigEntry(*PROXY_DEFAULTS, {"Config": config})
+    before, after = listed(installed()), listed(store)
+    assert after - before == {("setting", "proxy-defaults global")}
+    assert before - after >= {("moved", "calls to stock"), ("rule", "gateway edge")}
+
+
+def test_a_dormant_egress_rule_names_the_recorded_calls_that_it_blocks():
+    entry = resource("ServiceEntry", "{hosts: [listed.example], ports: [{number: 443, name: tls, protocol: TLS}]}")
+    only = resource(
+        "Sidecar", "{workloadSelector: {labels: {app: cart}}, outboundTrafficPolicy: {mode: REGISTRY_ONLY}}"
+    )
+    store, pair = installed(entry, only), Pair(source="cart", destination="", port=443, outcome="unlisted")
+    calls = tuple((replace(pair, destination=host), 20_000) for host in ("listed.example", "other.example"))
+    store.apply(10**6 + 1, PairsRecord(node="host1", calls=calls), set())
+    assert listed(store) - listed(installed()) == {
+        ("denied", "cart => other.example:443"),
+        ("unknown", "cart => external hosts"),
+    }
+    assert listed(installed(entry, only, lacks_defaults=False)) == set()
+
+
+def test_a_dormant_route_of_an_external_host_is_listed_for_each_container_and_unit():
+    ports = "[{number: 80, name: http, protocol: HTTP}]"
+    entry = resource("ServiceEntry", f"{{hosts: [pay.example], resolution: DNS, ports: {ports}}}")
+    route = resource("VirtualService", "{hosts: [pay.example], http: [{directResponse: {status: 204}}]}")
+    assert added_by(entry) == set()
+    assert added_by(entry, route) >= {("rule", "cart => pay.example:80"), ("rule", "report => pay.example:80")}
+
+
+def test_retries_are_listed_because_they_get_a_budget():
+    rule = "{route: [{destination: {host: api}}], retries: {attempts: 3}}"
+    assert added_by(resource("VirtualService", f"{{hosts: [api], http: [{rule}]}}")) == {("rule", "calls to api")}
+
+
+def test_only_a_policy_that_reads_paths_is_listed():
+    def policy(operation):
+        spec = (
+            f"{{selector: {{matchLabels: {{app: api}}}}, action: DENY, rules: [{{to: [{{operation: {operation}}}]}}]}}"
+        )
+        return resource("AuthorizationPolicy", spec, "security")
+
+    assert added_by(policy("{paths: [/admin]}")) == {("unknown", "AuthorizationPolicy default/added")}
+    assert added_by(policy("{methods: [PUT]}")) == set()
+
+
+def test_a_mesh_wide_tcp_lists_the_services_whose_routes_need_http():
+    store = installed(
+        resource("VirtualService", "{hosts: [api], http: [{directResponse: {status: 204}}]}"), lacks_defaults=False
+    )
+    store.config.rows[PROXY_DEFAULTS] = ConfigEntry(*PROXY_DEFAULTS, {"Config": {"protocol": "tcp"}})
+    assert ("rule", "port 9001 of api") in listed(store)
+    assert ("rule", "port 8000 of web") not in listed(store)
+
+
+def test_older_members_and_datacenters_are_listed_by_name():
+    def tags(level, version, **more):
+        return {"level": str(level), "mesh": version, "dc": "dc1", **more}
+
+    lan = {"old": tags(PREVIOUS.level - 1, "0.8.0"), "fine": tags(PREVIOUS.level, PREVIOUS.name), "serf": {}}
+    wan = {
+        "s1.dc2": tags(PREVIOUS.level, PREVIOUS.name, dc="dc2", oldest=str(PREVIOUS.level - 1)),
+        "s1.dc3": tags(AGENT_LEVEL, "next", dc="dc3"),
+    }
+    members = Members(lan=lan, wan=wan)
+    older = {("member", "old"), ("member", "datacenter dc2")}
+    assert listed(installed(lacks_defaults=False), members) == older
+    assert listed(installed(), members) - listed(installed()) == {*older, ("unknown", "datacenter dc2")}

@@ -1,0 +1,153 @@
+"""The check that precedes the upgrade of a cluster that was built by hand with the previous release."""
+
+import http.client
+import json
+import subprocess
+import sys
+from contextlib import ExitStack, closing
+
+import pytest
+
+from agent.upgrade.change import RELEASE
+from tests.support.agents.processes import READY_S, AgentProcess, Cluster, wait_until
+from tests.support.host.needs import needs_history
+from tests.support.peers.socket_peers import Application
+from tests.tools.record_release import RELEASES, ROOT, checkout
+
+pytestmark = needs_history
+
+UNACCEPTED = {"MESH_ACCEPT_UPGRADE": ""}
+NO_ADMIN = {
+    "apiVersion": "security.istio.io/v1",
+    "kind": "AuthorizationPolicy",
+    "metadata": {"name": "no-admin"},
+    "spec": {
+        "selector": {"matchLabels": {"app": "api"}},
+        "action": "DENY",
+        "rules": [{"to": [{"operation": {"paths": ["/admin/*"]}}]}],
+    },
+}
+ROUTE = {
+    "apiVersion": "networking.istio.io/v1",
+    "kind": "VirtualService",
+    "metadata": {"name": "api"},
+    "spec": {
+        "hosts": ["api"],
+        "http": [
+            {"match": [{"uri": {"exact": "/routed"}}], "directResponse": {"status": 204}},
+            {"route": [{"destination": {"host": "api"}}]},
+        ],
+    },
+}
+
+
+def mesh(agent, *arguments):
+    command = [sys.executable, "-m", "agent", *arguments, f"-http-addr={agent.url}"]
+    return subprocess.run(command, capture_output=True, text=True, timeout=READY_S, check=False, cwd=ROOT)
+
+
+def status_of(agent, path):
+    with closing(http.client.HTTPConnection(agent.address, 9191, timeout=READY_S)) as connection:
+        try:
+            connection.request("GET", path)
+            return connection.getresponse().status
+        except (OSError, http.client.HTTPException):
+            return 0
+
+
+def restart(agent, sources, *flags):
+    if agent.alive:
+        agent.stop()
+    agent.run_from(sources)
+    agent.start(*flags)
+
+
+@pytest.fixture
+def cluster(tmp_path):
+    released, settings = checkout(RELEASES[-1]), {"leave_on_terminate": False, "retry_interval": "1s"}
+    given = {"checkout": released, "settings": settings, "environment": UNACCEPTED}
+    server = AgentProcess("s1", tmp_path, "-server", "-bootstrap", "-proxy-workers=1", **given)
+    client = AgentProcess("c1", tmp_path, f"-retry-join={server.gossip_address}", "-proxy-workers=1", **given)
+    cluster = Cluster([server], [client])
+    try:
+        for agent in cluster.agents:
+            agent.start()
+        cluster.wait_ready()
+        yield cluster
+    finally:
+        cluster.close()
+
+
+def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
+    (server,), (client,) = cluster.servers, cluster.clients
+    with ExitStack() as stack:
+        stack.callback(Application(server.address, 8080).stop)
+        server.register("api", 8080, sidecar_port=21000)
+        client.register("web", 8081, sidecar_port=21000, upstreams={"api": 9191})
+        for resource in (NO_ADMIN, ROUTE):
+            server.put("/v1/resources", resource)
+        server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"scale_workers": False}})
+        paths = "/", "/routed", "/admin/users", "//admin/users"
+        wait_until(lambda: [status_of(client, path) for path in paths] == [200, 204, 403, 200])
+
+        listed = mesh(server, "upgrade", "check", "-format=json")
+        assert listed.returncode == 1, listed.stderr
+        assert [(change["Kind"], change["Subject"]) for change in json.loads(listed.stdout)["Changes"]] == [
+            ("setting", "proxy-defaults global"),
+            ("unknown", "AuthorizationPolicy default/no-admin"),
+        ]
+
+        restart(server, ROOT)
+        assert server.running.wait(READY_S) == 1
+        assert "unknown: AuthorizationPolicy default/no-admin: also denies" in server.log.read_text()
+        assert not (server.data_dir / "format").exists()
+        assert status_of(client, "//admin/users") == 200
+        restart(server, checkout(RELEASES[-1]))
+        cluster.wait_ready()
+
+        assert "run it there as root" in mesh(client, "upgrade", "check", "-accept").stderr
+        assert mesh(server, "upgrade", "check", "-accept").returncode == 0
+        restart(server, ROOT)
+        cluster.wait_ready()
+        wait_until(lambda: "(from the upgrade)" in mesh(server, "defaults").stdout)
+        for sources in (None, ROOT, checkout(RELEASES[-1])):  # the client before its upgrade, after it, and rolled back
+            if sources:
+                restart(client, sources)
+                client.wait_ready()
+            client.wait_for_proxies()
+            wait_until(lambda: [status_of(client, path) for path in paths] == [200, 204, 403, 403])
+
+        assert mesh(server, "defaults", "-update").returncode == 0
+        assert json.loads(server.get("/v1/config/proxy-defaults/global")).get("Config", {}) == {}
+        assert ["protocol", "auto", "built", "in", "auto"] in map(
+            str.split, mesh(server, "defaults").stdout.splitlines()
+        )
+
+
+def test_an_upgrade_that_changes_no_call_needs_no_step(cluster):
+    (server,) = cluster.servers
+    server.register("api", 8080, sidecar_port=21000)
+    restart(server, ROOT)
+    cluster.wait_ready()
+    assert mesh(server, "upgrade", "check").stdout == "This host may be upgraded.\n"
+
+
+def test_a_member_of_an_older_release_stops_the_upgrade(cluster):
+    (server,), (client,) = cluster.servers, cluster.clients
+    restart(client, checkout(RELEASES[-2]))
+    wait_until(lambda: "member: c1: runs 0.8.0, and would be rejected" in mesh(server, "upgrade", "check").stdout)
+    restart(server, ROOT)
+    assert server.running.wait(READY_S) == 1
+    assert "member: c1: runs 0.8.0" in server.log.read_text()
+
+
+def test_a_member_that_does_not_respond_is_unknown_until_that_is_accepted(cluster):
+    (server,), (client,) = cluster.servers, cluster.clients
+    wait_until(lambda: len(json.loads(server.get("/v1/health/state/passing"))) == 2)
+    server.stop()
+    client.kill()
+    restart(server, ROOT, "-accept-upgrade=0.1.0")
+    assert server.running.wait(READY_S) == 1
+    assert "unknown: c1: its release is not known" in server.log.read_text()
+    restart(server, ROOT, f"-accept-upgrade={RELEASE}")
+    server.wait_ready()
