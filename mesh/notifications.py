@@ -10,8 +10,7 @@ concurrent claims are known and the lowest node name has won. A holder that cann
 claim as failing, so that another host tries too.
 
 A topic is a letter if all hosts find the same problems in it. Otherwise digits follow the letter, which differ for each
-kind of problem, so that the holder of one topic hides no problem that only another host has. Hosts of 0.8.0 claim just
-the letter, which covers all such topics.
+kind of problem, so that the holder of one topic hides no problem that only another host has.
 """
 
 import re
@@ -65,7 +64,7 @@ class Tracked(msgspec.Struct, frozen=True, kw_only=True):
     problem: Problem
     streak: int = 1  # the consecutive runs with it, or if negative, without it
     is_own: bool = False  # this host has tried to send it, and so must send its end
-    delivered: tuple[str, ...] = ()  # the revision that the receiver has, if any; 0.7.0 stored an older one before it
+    delivered: tuple[str, ...] = ()  # the revision that the receiver has, if any
     is_steady: bool = True  # the previous run has found the same kind and revision
     delivered_kind: str = ""
     incident: str = ""  # the name of its incident at a paging service
@@ -113,7 +112,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
     tracked: tuple[Tracked, ...] = ()
     topics: frozenset[str] = frozenset()
     error: str = ""
-    receiver: str = ""  # the digest of the receiver that has the incidents; 0.8.0 stored none
+    receiver: str = ""  # the digest of the receiver that has the incidents
     is_paging: bool = False  # the receiver gets incidents instead of messages
     cluster: str = ""  # the last known datacenter and cluster ID
     incidents: tuple[Incident, ...] = ()
@@ -175,12 +174,6 @@ def parse_topics(text: str) -> list[str]:
     return re.findall(r"[a-z][0-9]*", text)
 
 
-def covering_claims(claims: Collection[Claim], topics: Collection[str]) -> list[Claim]:
-    """Return the claims, and one more for each of the topics whose whole letter is claimed."""
-    narrow = [topic for topic in topics if len(topic) > 1]
-    return [*claims, *(replace(claim, topic=topic) for claim in claims for topic in narrow if topic[0] == claim.topic)]
-
-
 def after_run(
     history: History, found: Sequence[Problem], scopes: Collection[str], node: str, claims: Collection[Claim]
 ) -> History:
@@ -206,7 +199,7 @@ def _follow(tracked: Sequence[Tracked], found: Sequence[Problem], scopes: Collec
     for problem, entry in zip(found, _take_predecessors(unmatched, found), strict=True):
         if entry is None:
             entry = Tracked(problem=problem, streak=0)
-        elif not entry.problem.code:  # stored by 0.8.0, which had no codes
+        elif not entry.problem.code:  # a stored problem without a code matches every kind
             entry = replace(entry, delivered_kind=problem.kind)
         is_steady = entry.problem.revision == problem.revision and entry.problem.kind in ("", problem.kind)
         streak = min(RUNS, max(0, entry.streak) + 1)

@@ -23,7 +23,6 @@ from msgspec.structs import replace
 from mesh.notifications import RUNS, Claim, History, Incident, Problem, Tracked, Watched
 
 WATCH_RUNS: Final = 10  # after the end of a problem; by then, a holder has resolved it or its claim has expired
-_OF_EARLIER_RELEASE: Final = "earlier"  # the one incident of a host of 0.8.0
 _SHARED: Final = "shared "
 
 
@@ -39,15 +38,6 @@ def incident_key(cluster: str, node: str, name: str) -> str:
     """Return the key of an incident. It is valid in a URL, and reveals no name."""
     parts = cluster, "" if name.startswith(_SHARED) else node, name
     return f"mesh-{hashlib.sha256(msgspec.json.encode(parts)).hexdigest()[:32]}"
-
-
-def adopt_earlier_incident(history: History, key: str) -> History:
-    """Return a history of 0.8.0 with the incident that has all its problems. `key` is that of the URL, if any."""
-    if not any(entry.delivered for entry in history.tracked):  # the key may be open for another host's problems
-        return history
-    tracked = (replace(entry, incident=_OF_EARLIER_RELEASE) if entry.delivered else entry for entry in history.tracked)
-    incidents = (Incident(name=_OF_EARLIER_RELEASE, key=key),) if key else ()
-    return replace(history, tracked=tuple(tracked), incidents=incidents)
 
 
 def without_incidents(history: History) -> History:
@@ -104,8 +94,6 @@ def assign_incidents(history: History, node: str, claims: Collection[Claim]) -> 
     in_doubt = renewed | {topic for _claimant, topic in history.rivals - rivals}
     incidents = {incident.name: incident for incident in history.incidents}
     for name, members in _members_by_incident(history).items():
-        if name == _OF_EARLIER_RELEASE:
-            continue
         extent = _extent(members)
         if (incident := incidents.get(name)) is None:
             incident = Incident(name=name, key=incident_key(history.cluster, node, name), extent=extent, triggers_due=1)
@@ -126,7 +114,7 @@ def due_events(history: History) -> list[Sequence[Event]]:
     due: list[Sequence[Event]] = [
         tuple(_events(incident, members))
         for name, members in _members_by_incident(history).items()
-        if (incident := incidents.pop(name, None)) and name != _OF_EARLIER_RELEASE
+        if (incident := incidents.pop(name, None))
     ]
     due += ([Event(incident=ended)] for ended in incidents.values())
     return sorted(filter(None, due), key=lambda events: events[0].incident.failed_attempts)
@@ -195,8 +183,6 @@ def _with_names(tracked: Sequence[Tracked]) -> tuple[Tracked, ...]:
     causes: dict[tuple[str, str] | None, str] = {}
 
     def name_of(entry: Tracked) -> str:
-        if entry.incident == _OF_EARLIER_RELEASE and not entry.is_due:
-            return entry.incident
         own = _own_name(entry.problem)
         # The loss of the servers makes a host's own problem look shared, which is no reason for another incident.
         is_own = entry.incident.removeprefix(_SHARED) == own.removeprefix(_SHARED)
@@ -211,8 +197,7 @@ def _with_names(tracked: Sequence[Tracked]) -> tuple[Tracked, ...]:
     while generation:
         known = set(causes)
         for entry in generation:
-            if (name := name_of(entry)) != _OF_EARLIER_RELEASE:
-                causes.setdefault(entry.problem.subject, name)
+            causes.setdefault(entry.problem.subject, name_of(entry))
         added = causes.keys() - known
         generation = [entry for entry in open_entries if entry.problem.cause in added]
     return tuple(replace(entry, incident=name_of(entry)) if _is_open(entry) else entry for entry in tracked)

@@ -84,7 +84,6 @@ def container_rules(
     virtual_network: str = VIRTUAL_NETWORK,
     reach: Reachability = _ALONE,
     *,
-    closes_udp: bool = True,
     outbound_port: int = OUTBOUND_PORT,
     logs_refusals: bool = False,
     can_rewrite: bool = True,
@@ -117,7 +116,8 @@ def container_rules(
         *by_family(f"saddr {{}} tcp flags & rst == 0 {_RESET}", near),
         *by_family("saddr {} meta l4proto udp accept", [one for one in near if one in reach.admitted]),
         *set_rule("udp dport {} accept", sorted({*labels.open_ports, *labels.open_udp_ports})),
-        *((UDP_REPLIES, "meta l4proto udp reject") if closes_udp else ()),
+        UDP_REPLIES,
+        "meta l4proto udp reject",
     )
     chains = (_LEARNED_SETS if near else "") + (chain("early", BEFORE_CONNTRACK, *early) if early else "")
     chains += chain("application", "type nat hook output priority -104", *_application_rules(reach))

@@ -46,11 +46,6 @@ def mesh_names(text: str) -> set[str]:
     return {line.split()[1] for line in text.splitlines() if line.endswith(f" {_MARK}")}
 
 
-def has_names(text: str) -> bool:
-    """Return whether Mesh has added a name to a hosts file."""
-    return f" {_MARK}\n" in text
-
-
 def conflict_warnings(names: Collection[str], holder: str) -> tuple[str, ...]:
     """Return the warning, if any, that `holder` keeps some names from leading to the services of those names."""
     listed = format_list(sorted(names), _CONFLICTS_SHOWN)

@@ -44,7 +44,7 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
     outside: tuple[str, ...] = ()  # the services that cannot join
     written_at: float = 0.0  # the Unix time of the override; an older container only awaits `docker compose up`
     services: tuple[str, ...] = ()  # the names in the mesh of all that `mesh compose remove` takes out
-    folder: str = ""  # in which Compose runs; 0.6.0 stored none of the fields from here on
+    folder: str = ""  # in which Compose runs, or "" if that is unknown
     files: tuple[str, ...] = ()  # of `-f`
     env_files: tuple[str, ...] = ()
     name_flag: str = ""  # of `-p`
@@ -161,18 +161,6 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
             {name: definition for name, definition in result.definitions.items() if name in declared or definition.seen}
         )
 
-    def adopting(self, containers: Iterable[Deployed]) -> "AddedProject":
-        """Return a record of 0.6.0 with its containers. As in that release, no alias is newer than another."""
-        result = self.with_containers(containers)
-        definitions = {name: replace(definition, alias_versions={}) for name, definition in result.definitions.items()}
-        declared = {name: definition.labels for name, definition in definitions.items()}
-        return replace(
-            result,
-            definitions=definitions,
-            declared=declared,
-            claimed=tuple(sorted({*self.claimed, *result.names() & {*self.services}})),
-        )
-
     def changes_since(self, former: "AddedProject") -> Iterator[str]:
         """Yield a line for each list of callers and each alias that differs."""
         for name in sorted(self.names() | former.names()):
@@ -223,6 +211,11 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
     def _keeping(self, definitions: dict[str, Definition]) -> "AddedProject":
         result = replace(self, definitions=definitions)
         return replace(result, retired=tuple(sorted({*self.retired, *self.names()} - result.names())))
+
+
+def labelled_paths(labels: Mapping[str, str], key: str) -> tuple[str, ...]:
+    """Return the paths in a label that Compose gives its containers: `config_files` or `environment_file`."""
+    return tuple(filter(None, labels.get(f"{COMPOSE_PROJECT}.{key}", "").split(",")))
 
 
 def _shared(labels: Labels) -> dict[str, str]:

@@ -8,7 +8,7 @@ Where the caller's address cannot be preserved, the dialed address is also the s
 |---|---|---|
 | `caller` | The caller's address | UNIT_ADDRESS, so that an edit of its configuration grants no trust |
 | `caller-or-local`, if it listened only on loopback when it was added | The caller's address | 127.0.0.1 |
-| `local`, and "" for a unit that was added before 0.7.0 | 127.0.0.1 | 127.0.0.1 |
+| `local`, or "" if none is stored | 127.0.0.1 | 127.0.0.1 |
 """
 
 from collections.abc import Sequence
@@ -45,9 +45,6 @@ def unit_address(mode: SourceIp, accepting: Sequence[str], *, can_preserve: bool
     on_network = next((address for address in accepting if address != LOOPBACK), "")
     on_loopback = LOOPBACK in accepting
     if mode in ("", "local") or (mode == "caller-or-local" and not on_network):
-        if on_network and not mode:
-            warning = f"{APPEAR_LOCAL}; to show it their addresses, {_REPEAT}caller, or else with -source-ip=local"
-            return UnitAddress(dialed=LOOPBACK, is_reachable=on_loopback, warning=warning)
         steps = ["make it listen on the network"] * (not on_network) + [f"{_REPEAT}caller"] * (mode in ("", "local"))
         hint = APPEAR_LOCAL, f"to show it their addresses, {', and '.join(steps)}"
         return UnitAddress(dialed=LOOPBACK, is_reachable=on_loopback, hints={SOURCE_IP_HINT: hint})

@@ -54,7 +54,6 @@ class UnitDefinition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     hosts_mode: HostsMode = "auto"
     source_ip: SourceIp = ""
     is_port_registered: bool = False  # the port is the one that the application registers
-    joins_registration: bool = False  # not if it was added before 0.8.0, because a stale one would stop its calls
     check_failures: int = 1  # in a row, until `check_path` is critical
 
     @property
@@ -122,7 +121,8 @@ def drop_in(unit: str, definition: UnitDefinition, *, mounts: bool = False, has_
     start = _START if has_start_pre else _ONLY_CONDITION
     mount = f"BindReadOnlyPaths=-{hosts_file(definition.service, unit)}:/etc/hosts\n" if mounts else ""
     companion = f" {companion_of('%n')}" if definition.has_port else ""
-    encoded = msgspec.json.encode(definition).decode()
+    # Without this field, a rollback to PREVIOUS would list the unit and its application's registration separately.
+    encoded = msgspec.json.encode(msgspec.to_builtins(definition) | {"joins_registration": True}).decode()
     return _DROP_IN.format(companion=companion, start=start, mount=mount, key=_KEY, definition=encoded)
 
 

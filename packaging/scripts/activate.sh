@@ -28,15 +28,13 @@ if is_running && ! error=$(package/bin/mesh validate /etc/mesh.d 2>&1) &&
     echo "$error" >&2
     echo "Mesh $(cat package/VERSION) rejects /etc/mesh.d, so $(cat current/VERSION) keeps running." \
         "Correct the files, and install the package again." >&2
-    # The new units are installed already, and their watchdog would keep ending a version before 0.7.0.
-    for folder in /usr/lib/systemd/system/mesh.service.d /usr/lib/systemd/system/mesh-workloads.service.d; do
-        mkdir -p $folder && printf '[Service]\nWatchdogSec=0\n' >$folder/rejected-upgrade.conf
-    done
-    # An agent before 0.8.0 does not wait for the rules by itself.
-    printf '[Unit]\nAfter=mesh-workloads.service\n' >>/usr/lib/systemd/system/mesh.service.d/rejected-upgrade.conf
     exit 1
 fi
-rm -f /usr/lib/systemd/system/mesh*.service.d/rejected-upgrade.conf
+if is_running && ! package/bin/mesh upgrade check >&2; then
+    echo "Mesh $(cat current/VERSION) keeps running. Follow the steps above, and install the package again." >&2
+    exit 1
+fi
+rm -f /usr/lib/systemd/system/mesh*.service.d/rejected-upgrade.conf # the script of PREVIOUS writes these when it stops
 
 previous=$(readlink current || true)
 next=$(mktemp -d "version-$(cat package/VERSION)-XXXXXX")
@@ -56,9 +54,7 @@ for file in /usr/local/bin/mesh /etc/systemd/system/mesh.service; do
 done
 
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
-# After a rollback, an earlier release may have changed or removed a redirection without updating its record.
-case $previous in version-0.[0-8].*) rm -rf /run/mesh-redirect ;; esac
-if nft list tables 2>/dev/null | grep -q ' mesh-redirect-'; then # earlier releases stored no flags, or no record
+if nft list tables 2>/dev/null | grep -q ' mesh-redirect-'; then # adopt the rules that lack stored flags or a record
     current/bin/mesh redirect-traffic -restore=upgrade || echo "Run your 'mesh redirect-traffic' commands again." >&2
 fi
 [ ! -d /run/systemd/system ] || systemctl try-restart mesh-workloads.service || true # the rules stay meanwhile
@@ -68,9 +64,6 @@ fi
 if [ -z "$previous" ] && [ -d /run/systemd/system ]; then # a removal has disabled these
     [ ! -e /etc/mesh.d/notifications/settings.json ] || systemctl --quiet enable --now mesh-check.timer || true
     [ ! -d /etc/mesh.d/removals ] || systemctl --quiet enable --now mesh-catch-up || true
-fi
-if [ -d /run/systemd/system ] && systemctl --quiet is-enabled mesh-check.timer; then
-    systemctl start mesh-check.timer || true # it has failed during a rollback to a release without it
 fi
 if is_running; then
     # The workers keep serving meanwhile. Debian's wrapper lets an administrator forbid restarts with policy-rc.d.

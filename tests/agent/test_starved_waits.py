@@ -13,7 +13,7 @@ import trio
 from agent.cli.setup import docker_engine, own_units
 from agent.common.http.api_client import open_agent_client
 from agent.integrations.kubernetes.proxy import program
-from agent.integrations.workloads import engine, upgrade_preview
+from agent.integrations.workloads import engine
 from agent.system import progress
 from agent.system.netns import broker, link
 from agent.system.netns.protocol import Complete
@@ -75,12 +75,6 @@ async def test_a_container_start_waits_for_the_labels_of_its_image(autojump_cloc
     async with slow_api(tmp_path, engine._IMAGE_WAIT_S, {"Config": {"Labels": labels}}) as path:
         with fails_unless(is_starved, Unreachable, "in time"):
             assert await engine.Engine("Docker", path, path)._image_labels("web") == labels
-
-
-async def test_an_upgrade_preview_waits_for_the_engine(autojump_clock, samples, is_starved, tmp_path):
-    async with slow_api(tmp_path, upgrade_preview._ENGINE_S, []) as path:
-        with fails_unless(is_starved, Unreachable, "did not describe"):
-            assert await upgrade_preview._engine_changes(engine.Engine("Docker", path, path), {}, {}) == []
 
 
 async def test_a_stopping_pod_learns_which_workers_must_drain(autojump_clock, samples, is_starved, tmp_path):

@@ -19,6 +19,7 @@ from agent.cli.main import cli
 from agent.host.services.local_state import SidecarPorts
 from agent.integrations.workloads import redirection_records
 from agent.integrations.workloads.redirections import keep_redirections
+from agent.migrations.root.redirections import record_installed
 from agent.system.net import nft as nft_program
 from mesh.redirection import Redirection
 from tests.support.agents.clusters import until
@@ -350,13 +351,14 @@ def restore_all(host: Host) -> list[str]:
         return list(filter(redirection_records.restore, redirection_records.recorded()))
 
 
-@pytest.mark.parametrize("is_from_earlier_release", [False, True])
+@pytest.mark.parametrize("lacks_record", [False, True])
 @pytest.mark.parametrize("loss", ["flush ruleset", "flush table inet mesh-redirect-web-sidecar-proxy"])
-def test_missing_rules_are_restored(host: Host, stored: Path, loss: str, is_from_earlier_release: bool) -> None:
+def test_missing_rules_are_restored(host: Host, stored: Path, loss: str, lacks_record: bool) -> None:
     run(host, "-service=web", "-proxy-uid=998", *_PORTS, "-only-uid=1000", "-ipv6", "-exclude-outbound-port=25")
-    if is_from_earlier_release:
+    if lacks_record:
         redirection_records.forget("web-sidecar-proxy")
-        run(host, "-restore=upgrade")
+        with host.entered():
+            record_installed()
     before = nft(host, "list ruleset"), show(host)
     assert restore_all(host) == []
     nft(host, loss)

@@ -1,4 +1,4 @@
-"""An added project stays right when people edit it. The host begins with 0.6.0, and is upgraded under two projects."""
+"""An added project stays right when people edit it. The host has two running projects from 0.6.0."""
 
 import json
 import os
@@ -9,7 +9,7 @@ import pytest
 
 from tests.packages.machines import COMPOSE_ROOT, machines
 from tests.packages.twin.deployment import released_deb
-from tests.packages.workload_hosts import IMAGE, INSTALL, write
+from tests.packages.workload_hosts import IMAGE, INSTALL_STOPPED, write
 
 pytestmark = pytest.mark.turn(0, of=3)
 
@@ -61,7 +61,7 @@ def upgrade(host):
     host.require(f"cd old && mesh compose add && {UP}")
     host.eventually(get("old-worker", "db"), "first")
     before = host.require(STARTS)
-    host.require(INSTALL)
+    host.require(INSTALL_STOPPED)
     host.eventually('cd /var/lib/mesh-workloads/projects && grep /root/old\\" old.json && grep /root/data\\" data.json')
     host.require(f"cd old && {UP}")
     return before, host.require(STARTS)
@@ -76,7 +76,7 @@ def host(upgraded):
 def test_a_project_of_the_former_release_keeps_its_containers_and_calls(upgraded):
     host, (before, after) = upgraded
     assert before == after
-    assert host.require(get("old-worker", "db web")).split() == ["first", "web"]
+    assert host.eventually(get("old-worker", "db web")).split() == ["first", "web"]
     host.eventually("mesh check >found; grep '[0-9] OK' found && ! grep 'the project' found")
     host.require("""sed -i 's/"first": {/"third": {"image": "busybox"}, &/' data/compose.yaml""")
     host.eventually("cat data/compose.mesh.yaml", "third")

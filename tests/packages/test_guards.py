@@ -9,7 +9,15 @@ from functools import partial
 
 import pytest
 
-from tests.packages.workload_hosts import IMAGE, INSTALL, workload_hosts, write, write_unit
+from tests.packages.workload_hosts import (
+    IMAGE,
+    INSTALL,
+    INSTALL_STOPPED,
+    PREVIOUS_RELEASE,
+    workload_hosts,
+    write,
+    write_unit,
+)
 from tests.support.agents.processes import wait_until
 from tests.support.host.needs import needs, needs_history
 
@@ -271,12 +279,16 @@ def test_a_redirection_returns_until_it_is_removed_or_its_unit_is_stopped():
 
 
 @needs_history
-def test_a_redirection_of_the_previous_release_returns_after_an_upgrade():
-    with workload_hosts("host", release="174bd849") as (host,):
+@pytest.mark.parametrize(
+    ("release", "install"), [("174bd849", INSTALL_STOPPED), (PREVIOUS_RELEASE, INSTALL)], ids=["0.8.0", "previous"]
+)
+def test_a_redirection_of_a_release_returns_after_an_upgrade(release, install):
+    with workload_hosts("host", release=release) as (host,):
         write(host, "/etc/nftables.conf", "flush ruleset")
         host.require("systemctl start nftables")
         redirect(host, host, "shop", "nobody", 9004)
-        host.require(INSTALL)
+        host.require(install)
+        host.eventually("test -e /var/lib/mesh-workloads/format")
         lose_rules(host, "systemctl stop nftables && systemctl start nftables")
         host.require("systemctl stop mesh-redirect@shop")
         assert "shop" not in remaining_after_a_flush(host)
@@ -287,7 +299,7 @@ def test_an_upgrade_adopts_a_redirection_that_then_returns_without_the_agent():
     with workload_hosts("host", release="cc2c5015") as (host,):
         redirect(host, host, "shop", "nobody", 9004)
         before = host.require("mesh redirect-traffic -service=shop -only-uid=nobody -exclude-outbound-port=25")
-        assert re.search(r"Local callers of port 9004.*\sThe upstream at port 17004", host.require(INSTALL))
+        assert "Local callers of port 9004" in host.require(INSTALL_STOPPED)  # only the agent knows the upstreams
         assert "shop" not in host.require(f"systemctl stop mesh-redirect@shop && {SHOW}")
         assert host.require(f"systemctl start mesh-redirect@shop && {SHOW}") == before
         host.require("systemctl stop mesh && systemctl mask mesh && ! systemctl restart mesh-redirect@shop")

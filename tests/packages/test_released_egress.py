@@ -1,4 +1,4 @@
-"""Learning and suggested egress rules beside an agent of 0.5.0 and Envoy."""
+"""Learning and suggested egress rules beside an agent of the previous release and Envoy."""
 
 import json
 import shutil
@@ -6,7 +6,7 @@ import shutil
 import pytest
 
 from tests.packages.external_hosts import install
-from tests.packages.workload_hosts import INSTALL, workload_hosts, write
+from tests.packages.workload_hosts import INSTALL, PREVIOUS_RELEASE, workload_hosts, write
 from tests.support.host.needs import needs, needs_history
 
 pytestmark = [needs_history, needs("envoy"), pytest.mark.turn(2, of=3)]
@@ -45,7 +45,7 @@ def upstream_port(caller, callee):
 
 
 def test_learning_and_egress_rules_beside_an_older_agent_and_envoy():
-    with workload_hosts("server", "older", release="e7d0d2d4") as (server, older):
+    with workload_hosts("server", "older", release=PREVIOUS_RELEASE) as (server, older):
         write(server, "/etc/mesh.d/xds.hcl", "ports { grpc = 8502 }")
         server.require(INSTALL)
         hosts = {name: older if name.startswith("old") else server for name in SERVICES}
@@ -67,18 +67,15 @@ def test_learning_and_egress_rules_beside_an_older_agent_and_envoy():
         server.eventually("mesh proxy-config envoy", "synced")
 
         output = server.require("mesh intention learn -all -egress")
-        assert "they keep the default deny" in output
         assert "keep the default deny: envoy" in output
         for caller, url in (("new", WWW), ("old", GIT), ("envoy", WWW)):
-            expect(caller, ["new-other", url], ["old-other", "envoy"])
+            expect(caller, ["new-other", "old-other", url], ["envoy"])
         server.eventually("mesh egress old", "git.example")
         output = server.require("mesh intention suggest -egress -apply -yes && mesh intention learn -stop")
         assert "will be blocked for: new, old\n" in output
         assert "Envoys, whose external hosts are not recorded" in output
-        assert "containers and units only after `mesh defaults -update`" in output
         expect("new", ["new-other", WWW], [GIT])
-        expect("old", ["new-other"], [WWW])
-        expect("old", [GIT])
+        expect("old", ["new-other", GIT], [WWW])
         for bystander in ("new-other", "old-other", "envoy"):
             expect(bystander, [WWW, GIT])
 
@@ -87,14 +84,13 @@ def test_learning_and_egress_rules_beside_an_older_agent_and_envoy():
             server.require(f"mesh get {kind} {name} -o yaml | sed s/new/envoy/g | mesh apply -f -")
         expect("envoy", ["new-other", WWW], [GIT])
 
-        # Only an older agent offers another caller's entries to a service that has no list.
+        # No agent offers another caller's entries to a service that has no list.
         spec = {"outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}}
         server.require(f"echo '{json.dumps(spec)}' | mesh apply -f -")
         expect("new-other", fails=[WWW, GIT])
-        expect("old-other", fails=["https://other.example"])
-        expect("old-other", [WWW, GIT])
+        expect("old-other", fails=[WWW, GIT])
 
-        # Under a mesh-wide policy, a suggestion's deny prevents that.
+        # Under a mesh-wide policy, a suggestion also concerns only its service.
         expect("new", fails=["https://pypi.example"])
         server.eventually("mesh egress new", "pypi.example")
         server.require("mesh egress -suggest new | mesh apply -f -")

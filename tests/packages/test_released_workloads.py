@@ -5,7 +5,15 @@ import pytest
 from agent.system.built import VERSION
 from tests.packages.machines import WORKLOADS_ROOT
 from tests.packages.registering import APPLICATION, define
-from tests.packages.workload_hosts import IMAGE, INSTALL, workload_hosts, write, write_unit
+from tests.packages.workload_hosts import (
+    IMAGE,
+    INSTALL,
+    INSTALL_STOPPED,
+    PREVIOUS_RELEASE,
+    workload_hosts,
+    write,
+    write_unit,
+)
 from tests.support.host.size_plugin import oldest_and_newest
 from tests.tools.record_release import RELEASES
 
@@ -42,7 +50,7 @@ def test_a_container_and_a_unit_of_a_release_keep_working(release):
         assert version not in host.require("mesh members")
         assert_only_allowed_calls_pass(host)
 
-        host.require(INSTALL)
+        host.require(INSTALL if release == PREVIOUS_RELEASE else INSTALL_STOPPED)
         host.eventually("mesh members", version)
         assert_only_allowed_calls_pass(host)
         assert "/bin/sh" not in host.require("systemctl show -P ExecCondition api")
@@ -81,7 +89,7 @@ def test_a_registered_port_a_redirection_and_a_crash_of_a_release_last(release):
             host.eventually("mesh check || true", "db has exited with status 137")
 
         assert_unchanged()
-        host.require(INSTALL)
+        host.require(INSTALL if release == PREVIOUS_RELEASE else INSTALL_STOPPED)
         host.eventually("mesh members", VERSION.partition(".dev")[0])
         assert_unchanged()
         host.reboot()

@@ -5,7 +5,15 @@ import json
 import pytest
 
 from tests.packages.machines import COMPOSE_ROOT
-from tests.packages.workload_hosts import IMAGE, INSTALL, RECEIVER, install_release, workload_hosts, write
+from tests.packages.workload_hosts import (
+    IMAGE,
+    INSTALL,
+    PREVIOUS_RELEASE,
+    RECEIVER,
+    install_release,
+    workload_hosts,
+    write,
+)
 from tests.support.agents.processes import wait_until
 
 pytestmark = pytest.mark.turn(2, of=3)
@@ -13,7 +21,6 @@ pytestmark = pytest.mark.turn(2, of=3)
 COMPOSE = """services:
   web: {image: busybox, init: true, command: httpd -f, labels: {mesh.port: "80"}}
   job: {image: busybox, init: true, command: sleep 1d}"""
-WITHOUT_TIMER, WITHOUT_BASELINE = "fd6d0e17", "cc2c5015"
 LAST_CALLER = "(docker exec job timeout 5 wget -q web || true) |& grep -c 404 && docker logs --tail 1 web"
 STAMP = "stat -c %y /run/mesh-check/baseline"
 SIGNAL = "systemctl kill --signal={} {}"  # also to the watchdog's process, so that nothing restarts the unit
@@ -113,8 +120,9 @@ def test_a_receiver_that_is_down_gets_the_message_later(host):
 
 
 def test_a_rollback_and_an_upgrade_keep_the_timer_and_the_callers_addresses():
-    with workload_hosts("server", "client", release=WITHOUT_TIMER) as (server, client):
-        client.require(INSTALL)
+    with workload_hosts("server", "client", release=PREVIOUS_RELEASE) as (server, client):
+        for host in (server, client):
+            host.require(INSTALL)
         schedule(client)
         client.require("""set -e; mesh workloads enable; run="docker run -d --runtime mesh --stop-timeout 1"
             $run --name web -l mesh.service=web -l mesh.port=80 busybox httpd -fvv
@@ -122,13 +130,10 @@ def test_a_rollback_and_an_upgrade_keep_the_timer_and_the_callers_addresses():
         server.require("mesh intention create job web")
         caller = client.require("docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' job")
         client.eventually(LAST_CALLER, caller)
-        for release in (WITHOUT_BASELINE, WITHOUT_TIMER):
-            settle(client)
-            install_release(client, release)
-            if release == WITHOUT_BASELINE:
-                take_received(client)
-                client.require("systemctl is-active mesh-check.timer && systemctl start mesh-check")
-                assert take_received(client)[0]
-            client.require(f"docker restart web && {INSTALL} && systemctl is-active mesh-check.timer")
-            client.eventually(LAST_CALLER, caller)
+        settle(client)
+        install_release(client, PREVIOUS_RELEASE)
+        client.require("systemctl is-active mesh-check.timer && systemctl start mesh-check && docker restart web")
+        client.eventually(LAST_CALLER, caller)
+        client.require(f"{INSTALL} && systemctl is-active mesh-check.timer && docker restart web")
+        client.eventually(LAST_CALLER, caller)
         settle(client)

@@ -15,7 +15,7 @@ import pytest
 from tests.packages.cpu_quota import cpu_quota
 from tests.packages.journal import WATCHDOG
 from tests.packages.machines import ROOT, WORKLOADS_ROOT, mounted
-from tests.packages.workload_hosts import IMAGE, INSTALL, workload_hosts, write, write_unit
+from tests.packages.workload_hosts import IMAGE, INSTALL, PREVIOUS_RELEASE, workload_hosts, write, write_unit
 from tests.support import crashes
 from tests.support.crashes.logs import WORKER_DOWN, WORKER_HUNG
 
@@ -25,7 +25,6 @@ pytestmark = [
 ]
 
 CORES = float(os.environ.get("MESH_TEST_CORES", "0.1"))
-RELEASE = "cc2c5015"  # 0.7.0
 NGINX = """daemon off; pid /tmp/nginx.pid; error_log stderr; worker_rlimit_nofile 4096;
 events {worker_connections 4096;} http {access_log off; server {listen 9000 backlog=4096; return 200 unit;}}"""
 SETUP = f"""set -e; systemctl enable --now docker api; mesh workloads enable; {IMAGE}
@@ -72,14 +71,13 @@ trio.run(main)
 
 
 @contextmanager
-def without_kills(host, step, tolerated="^$"):
+def without_kills(host, step):
     started_s = time.time()
     yield
     print(f"{step}: {time.time() - started_s:.0f} s with {CORES} cores")
     journal = host.require(f"journalctl --merge --since=@{started_s:.3f}")
     kills = [line for line in journal.splitlines() if re.search(KILLS, line)]
-    print(*kills, sep="\n")
-    assert [line for line in kills if not re.search(tolerated, line)] == []
+    assert kills == []
 
 
 @contextmanager
@@ -111,7 +109,7 @@ def wait_until_serving(host):
 
 @pytest.fixture(scope="module")
 def released_host():
-    with workload_hosts("slow", release=RELEASE) as (host,):
+    with workload_hosts("slow", release=PREVIOUS_RELEASE) as (host,):
         write(host, "/srv/nginx.conf", NGINX)
         write_unit(host, "api", "ExecStart=nginx -c /srv/nginx.conf")
         host.require(SETUP)
@@ -123,11 +121,8 @@ def released_host():
 def host(released_host):
     host = released_host
     former = host.require("readlink /usr/lib/mesh/current")
-    # 0.7.0 adds a second worker when the first is starved, and discards it if root's process is restarting just then.
-    discarded = rf"\[{host.require('systemctl show -P MainPID mesh')}\]: .*(worker [2-8] of . is down|with status -9)"
-    crashes.allow("worker [2-8] of . is down", source="mesh.service")
     with cpu_quota(host, CORES):
-        with without_kills(host, "upgrade", discarded), light_traffic(host):
+        with without_kills(host, "upgrade"), light_traffic(host):
             host.require(f"systemd-run --wait --pipe sh -c '{INSTALL}'")
             host.eventually(f"! pgrep -f '[/]{former}/'")
         yield host

@@ -20,9 +20,13 @@ from contextlib import contextmanager
 from pathlib import Path
 
 from tests.packages.machines import ROOT, SOURCES, WORKLOADS_ROOT, Machine, machines
-from tests.tools.record_release import checkout, run_in_release
+from tests.tools.record_release import RELEASES, checkout, run_in_release
 
 INSTALL = "dpkg --install /packages/mesh_*.deb"  # also an upgrade, to the same version
+PREVIOUS_RELEASE = RELEASES[-1]  # the only one from which a running agent upgrades
+# The files of any release open after this. The containers and units keep running, but the agent and its workers end.
+INSTALL_STOPPED = f"""systemctl stop mesh && (systemctl kill mesh; true) &&
+while pgrep --uid mesh >/dev/null; do sleep 0.2; done && {INSTALL} && systemctl start mesh"""
 RCLONE = "install /opt/sources/.tools/rclone/bin/rclone /usr/bin"
 RECEIVER = "touch /srv/received && systemd-run python3 /opt/sources/tests/packages/receiver.py"  # at port 7000
 PODMAN = "podman run --ulimit nofile=1024 --ulimit nproc=1024 --pids-limit 0"  # the hosts are containers too
@@ -127,7 +131,7 @@ def workload_hosts(
 ) -> Iterator[Sequence[Machine]]:
     """Boot a host for each name. The first runs `mesh init`, and the others join it and may run every service.
 
-    With the commit of a release, the hosts run that release until INSTALL upgrades them.
+    With the commit of a release, the hosts run that release until INSTALL or INSTALL_STOPPED upgrades them.
     The hosts `without_mesh` are on the same link, and come last.
     """
     with installed_hosts(*names, release=release, root=root, without_mesh=without_mesh) as started:

@@ -115,11 +115,11 @@ async def set_up(world, pick, subjects):
     meta = {"team": "payments"} | ({} if facts.namespace == "default" else {"namespace": facts.namespace})
     upstreams = UPSTREAMS if subjects & {"ports", "telemetry"} else {}
     is_automatic = "ports" in subjects and pick((True, False))
-    port = {"is_port_registered": True, "joins_registration": True} if is_automatic else {"port": PORTS[VICTIM]}
+    port = {"is_port_registered": True} if is_automatic else {"port": PORTS[VICTIM]}
     world.root.add(VICTIM, UnitDefinition(service=VICTIM, meta=meta, upstreams=upstreams, **port))
     world.listen(VICTIM, pick((ANY, world.address, world.address)), PORTS[VICTIM])
     port = pick(({"is_port_registered": True},) * 3 + ({"port": PORTS["blog"]},))
-    world.root.add("blog", UnitDefinition(service="blog", meta=facts.blog_labels, joins_registration=True, **port))
+    world.root.add("blog", UnitDefinition(service="blog", meta=facts.blog_labels, **port))
     world.listen("blog", ANY, PORTS["blog"])
     if "labels" in subjects:
         world.root.add("blog-cron", UnitDefinition(service="blog", meta=facts.blog_labels))

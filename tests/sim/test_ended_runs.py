@@ -13,7 +13,7 @@ from tests.sim.tenant_host import ANY, OPERATOR, SharedHost
 
 pytestmark = [pytest.mark.slow, pytest.mark.sources]
 
-TEMPLATE = UnitDefinition(service="worker", is_port_instance=True, joins_registration=True)
+TEMPLATE = UnitDefinition(service="worker", is_port_instance=True)
 
 
 async def register(host, service_id, port, name="worker", **fields):
@@ -91,7 +91,7 @@ async def test_a_registration_stays_listed_if_it_gets_its_own_sidecar_later(auto
 async def test_a_crash_loop_on_random_ports_leaves_one_instance_and_few_registrations(autojump_clock, tmp_path):
     ids = {port: f"run-{port}" for port in range(9000, 9003 + SUPERSEDED_MAX)}
     async with SharedHost(tmp_path, ()).running() as host:
-        host.root.add("worker", UnitDefinition(service="worker", is_port_registered=True, joins_registration=True))
+        host.root.add("worker", UnitDefinition(service="worker", is_port_registered=True))
         unit = host.root.units["worker"]
         await host.settle()
         for port, service_id in ids.items():

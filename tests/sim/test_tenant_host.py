@@ -108,7 +108,7 @@ async def test_a_registration_that_keeps_a_unit_from_its_port_does_not_open_it(a
         await world.create_token("victim", VICTIM)
         await world.create_token("other", "blog")
         await world.register("blog", "blog-1", 7000)
-        world.root.add(VICTIM, UnitDefinition(service=VICTIM, is_port_registered=True, joins_registration=True))
+        world.root.add(VICTIM, UnitDefinition(service=VICTIM, is_port_registered=True))
         world.listen(VICTIM, world.address, 7000)
         await world.register(VICTIM, f"{VICTIM}-1", 7000)
         await world.settle()

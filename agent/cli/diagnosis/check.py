@@ -82,7 +82,7 @@ def check(
     Each finding has a code, which is the same in every release. The manual's page "Finding codes" lists them.
 
     With -format=json, each finding has a Code, the Objects that cause it, a Result (ok, warning, failure or unknown), a
-    Fix and a Rank (1 is the most important finding). Level and Mend are older names for Result and Fix; Level reports
+    Fix and a Rank (1 is the most important finding). Level and Mend are aliases of Result and Fix; Level reports
     ok as `well`.
     """
     modes = [name for name in ("schedule", "unschedule", "notify") if flags.get(name)]
@@ -177,10 +177,10 @@ def _notify() -> None:
 
 
 def _row(one: Finding, rank: int) -> Json:
-    older = {"Group": one.group, "Name": one.name, "Level": one.level, "Text": one.text, "Mend": one.mend}
+    fields = {"Group": one.group, "Name": one.name, "Level": one.level, "Text": one.text, "Mend": one.mend}
     result = "ok" if one.level == "well" else one.level
     identity = {"Code": one.code, "Qualifier": one.qualifier, "Objects": msgspec.to_builtins(one.objects)}
-    return {**older, "Title": one.title, "Result": result, "Fix": one.mend, "Rank": rank, **identity}
+    return {**fields, "Title": one.title, "Result": result, "Fix": one.mend, "Rank": rank, **identity}
 
 
 def _print(found: Sequence[Finding]) -> None:

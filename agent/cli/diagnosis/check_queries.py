@@ -1,8 +1,7 @@
 """The queries of `mesh check` over HTTP, and its checks that compare the responses with root's view of the host."""
 
-import os
 import time
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from contextlib import suppress
 from typing import Any, Final
 
@@ -26,9 +25,9 @@ from agent.interfaces.analysis.examination.queries import (
     reason_of,
 )
 from agent.interfaces.analysis.traffic_metrics import FailingHop
-from mesh.errors import OUTAGES, Code, MeshError
+from mesh.errors import OUTAGES, Code
 from mesh.findings import kinds
-from mesh.model.host_workloads import KIND_KEY, WorkloadList
+from mesh.model.host_workloads import KIND_KEY
 from mesh.model.summary import EXTERNAL_SOURCE
 
 SAMPLE_S: Final = 3.0
@@ -94,11 +93,6 @@ class Queries(AgentQueries):
         gossip_port = own.debug_config.get("SerfPortLAN", 0) if own else 0
         return host_findings.check_redirections(frozenset(transparent), gossip_port, members, services)
 
-    def preview_workloads(self) -> Iterable[Finding] | None:
-        """Return the effects of an upgrade on this host's containers and units, or None if they cannot be read."""
-        enrolled = self.optional("/v1/agent/workloads", WorkloadList) if self.is_here and os.geteuid() == 0 else None
-        return _preview_workloads(enrolled) if enrolled else None
-
     def sample(self, wanted: Mapping[str, str]) -> list[Call]:
         """Return the calls that complete in the next few seconds and match the tap filter `wanted`.
 
@@ -131,15 +125,3 @@ def explain_rejection(error: ErrorResponse) -> Finding | None:
         text = f"no server could verify the ACL token, so nothing could be checked: {reason_of(error)}"
         return Finding.of(kinds.TOKEN_UNVERIFIED, text, f"check {offline_advice()}")
     return None
-
-
-def _preview_workloads(enrolled: WorkloadList) -> Iterator[Finding]:
-    from agent.integrations.workloads.upgrade_preview import preview  # late: it needs Linux
-
-    try:
-        for subject, text in preview(enrolled):
-            yield Finding.of(
-                kinds.WORKLOAD_AFTER_UPGRADE, f"after the upgrade: {text}", "correct that first", name=subject
-            )
-    except (MeshError, OSError) as error:
-        yield Finding.of(kinds.UPGRADE_NOT_CHECKED, f"not all containers and units were checked: {error}")

@@ -22,7 +22,7 @@ from mesh.errors import ConfigError
 from mesh.findings import kinds
 from mesh.findings.objects import service_ref
 from mesh.proxy_settings import ProxySettings
-from mesh.redirection import AGENT_PORTS, Redirection, table_name
+from mesh.redirection import Redirection, table_name
 
 _TCP: Final = (socket.SOCK_STREAM,)
 _UDP: Final = (socket.SOCK_DGRAM,)
@@ -101,7 +101,7 @@ def _name(user_id: int) -> str:
 
 def _guard_problem(rules: Redirection, listening: dict[int, int], sidecar: dict[str, Any] | None) -> str:
     if not rules.local_users:
-        return "are from an earlier release, so local callers bypass its sidecar"
+        return "let local callers bypass its sidecar"
     if sidecar and rules.only_users and rules.upstream_ports != nftables.upstream_ports(sidecar):
         return "guard other upstream ports than it has now"
     sidecar_user = listening.get(rules.inbound_port or rules.outbound_port)
@@ -176,10 +176,6 @@ def check_redirections(
             text = f"the agent's own connections to port {ports[0]} are redirected to the sidecar of {service}"
             fix = f"run its `mesh redirect-traffic` command again, with -exclude-uid={agent_user}"
             yield Finding.of(kinds.REDIRECTION_OF_AGENT, text, fix, service_ref(service), qualifier=proxy_id)
-        elif rules is not None and rules.excluded_ports >= {22, *AGENT_PORTS}:
-            text = f"{service} bypasses its sidecar on port 22 and the agents' ports, as earlier releases set it up"
-            fix = "run its `mesh redirect-traffic` command again, after you have allowed the hosts that it needs there"
-            yield Finding.of(kinds.REDIRECTION_BYPASSED, text, fix, service_ref(service), qualifier=proxy_id)
         elif rules is not None and (problem := _guard_problem(rules, listening, (services or {}).get(proxy_id))):
             fix = "run its `mesh redirect-traffic` command again"
             yield Finding.of(

@@ -10,15 +10,7 @@ from msgspec.structs import replace
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, page, paging_key
 from mesh.errors import Unreachable
 from mesh.notifications import History, Incident
-from mesh.paging import (
-    Event,
-    adopt_earlier_incident,
-    after_event,
-    after_failure,
-    due_events,
-    incident_key,
-    without_incidents,
-)
+from mesh.paging import Event, after_event, after_failure, due_events, incident_key, without_incidents
 
 INCIDENTS_MAX: Final = 30  # in one run; PagerDuty accepts 120 events a minute
 SENDING_S: Final = 60.0  # after which a run begins no further incident
@@ -28,24 +20,17 @@ _ERRORS_MAX: Final = 2  # so that one rejected event does not block the others
 def receiver_digest(receivers: Receivers) -> str:
     """Return the digest by which hosts find that they share a receiver. So few digits reveal nothing of a secret."""
     address, _, query = receivers.url.partition("?")
-    # The manual of 0.8.0 gave each host another `dedup`.
+    # Mesh replaces the `dedup` of a URL with its own keys, so hosts with different ones share their receiver.
     query = "&".join(option for option in query.split("&") if not option.startswith("dedup="))
     url = f"{address}?{query}" if query else address
-    return earlier_digest(replace(receivers, url=url))
-
-
-def earlier_digest(receivers: Receivers) -> str:
-    """Return the digest in the claims of a host of 0.8.0 with the same settings."""
-    return hashlib.sha256((receivers.url or receivers.command or receivers.ping_url).encode()).hexdigest()[:4]
+    return hashlib.sha256((url or receivers.command or receivers.ping_url).encode()).hexdigest()[:4]
 
 
 def for_receiver(history: History, receivers: Receivers) -> History:
     """Return the history with only the incidents that this receiver has. Raises Unreachable."""
     if history.receiver == (digest := receiver_digest(receivers)):
         return history
-    key = paging_key(receivers)
-    history = without_incidents(history) if history.receiver or key is None else adopt_earlier_incident(history, key)
-    return replace(history, receiver=digest, is_paging=key is not None)
+    return replace(without_incidents(history), receiver=digest, is_paging=paging_key(receivers) is not None)
 
 
 def send_events(receivers: Receivers, history: History, node: str) -> tuple[History, bool]:

@@ -4,6 +4,7 @@ import socket
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -13,20 +14,21 @@ from msgspec.structs import asdict, replace
 
 from agent.cli.common.client import Api, CallFailed
 from agent.cli.common.installation import CONFIG_DIR
-from agent.cli.diagnosis.incidents import earlier_digest, for_receiver, incident_of_test, receiver_digest, send_events
+from agent.cli.diagnosis.incidents import for_receiver, incident_of_test, receiver_digest, send_events
 from agent.cli.diagnosis.quick_run import HISTORY_FILE, NOW
 from agent.cli.diagnosis.raw_requests import Request
-from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, ping
+from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, paging_key, ping
 from agent.cluster.gossip.servers import CLUSTER_TAG
 from agent.common.config.documents import NOTIFICATIONS_FILE
 from agent.interfaces.analysis.checks.cluster import Member
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.examination.run import STALE_S, current_claims, is_reporting, revision_of
+from agent.migrations.root.check_history import migrate_history
 from agent.system.files import replace_file
 from mesh.errors import Refused, Unreachable, format_count
 from mesh.findings import kinds
 from mesh.findings.declaration import CLUSTER_TOPIC, SERVERS_TOPIC
-from mesh.notifications import Claim, History, Problem, after_run, covering_claims, format_topics, narrow_topic
+from mesh.notifications import Claim, History, Problem, after_run, format_topics, narrow_topic
 from mesh.paging import assign_incidents, due_events, watch_incidents
 
 SETTINGS_FILE: Final = CONFIG_DIR / NOTIFICATIONS_FILE
@@ -90,11 +92,9 @@ def notify(
 
     Return None if the same findings would change the history again.
     """
+    _migrate_history(receivers)
     former, now_s, digest = load_history(), time.time(), receiver_digest(receivers)
-    digests = {digest, earlier_digest(receivers)}
-    all_claims = [claim for member in members for known in digests for claim in claims_of(member, known, now_s)]
-    topics = {problem.topic for problem in found} | {watch.topic for watch in former.watched}
-    all_claims = covering_claims(all_claims, topics)
+    all_claims = [claim for member in members for claim in claims_of(member, digest, now_s)]
     claims = [claim for claim in all_claims if claim.node != node]
     history = replace(after_run(former, found, scopes, node, claims), cluster=_cluster_of(members) or former.cluster)
     try:
@@ -140,6 +140,7 @@ def _cluster_of(members: Sequence[Member]) -> str:
 
 def hand_over(former: Receivers, receivers: Receivers) -> None:
     """Resolve the incidents at a receiver that is replaced or removed. Open problems then go to the new one."""
+    _migrate_history(former)
     history, node = load_history(), socket.gethostname()
     with suppress(Unreachable):  # Apprise is missing, so nothing was sent
         history = for_receiver(history, former)
@@ -159,6 +160,12 @@ def hand_over(former: Receivers, receivers: Receivers) -> None:
 def claims_of(member: Member, digest: str, now_s: float) -> Iterator[Claim]:
     """Yield a member's current claims for the receiver with this digest."""
     yield from current_claims(member, now_s).get(digest, ())
+
+
+def _migrate_history(receivers: Receivers) -> None:
+    """Migrate the history of this receiver. Raises ConfigError."""
+    with suppress(Unreachable):  # Apprise is missing, which the delivery reports
+        migrate_history(HISTORY_FILES, receiver_digest(receivers), partial(paging_key, receivers))
 
 
 def load_history() -> History:

@@ -56,14 +56,6 @@ def stop_waiting_units(service: str) -> None:
             click.echo(f"Warning: the unit mesh-redirect@SERVICE may install the rules again: {error}", err=True)
 
 
-def adopt_installed() -> None:
-    """Record the tables that an earlier release has installed."""
-    with _records() as has_records:
-        if has_records:
-            for proxy_id in nftables.installed_redirections().keys() - redirection_records.recorded():
-                redirection_records.record(proxy_id, nftables.installed_script(proxy_id))
-
-
 def start_restorer() -> None:
     """Start the process that restores the recorded redirections, or print a warning."""
     if stored_redirections.is_restorable():

@@ -17,7 +17,7 @@ from agent.system.syscalls import call_libc
 from mesh.errors import ConfigError
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.nftables import FIB_OPTION
-from mesh.redirection import Redirection, nftables_script, proxy_id_of, redirection_of, table_name, table_script
+from mesh.redirection import Redirection, nftables_script, proxy_id_of, redirection_of, table_name
 
 _NAMED_NAMESPACES = Path("/run/netns")  # where `ip netns add` puts them
 _CLONE_NEWNET = 0x40000000
@@ -94,13 +94,6 @@ def install(redirection: Redirection, virtual_network: str = VIRTUAL_NETWORK) ->
     """Install a redirection, atomically replacing the same sidecar's previous rules. Return its script."""
     _nft("-f", "-", script=(script := script_for_kernel(redirection, virtual_network)))
     return script
-
-
-def installed_script(proxy_id: str) -> str:
-    """Return a script that recreates a sidecar's installed table, including manual edits."""
-    table = table_name(proxy_id)
-    _, *body, _ = _nft("--stateless", "list", "table", "inet", table).splitlines(keepends=True)
-    return table_script(table, "".join(body))
 
 
 def remove(proxy_id: str) -> None:

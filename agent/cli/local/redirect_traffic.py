@@ -128,7 +128,6 @@ def redirect_traffic(
         for installed_id, rules in _find_installed(proxy_id).items():
             if rules is not None and not rules.local_users:
                 _upgrade(installed_id, rules)
-        kept_redirections.adopt_installed()
         kept_redirections.start_restorer()
         return
     if not proxy_id:
@@ -263,13 +262,13 @@ def _adopt(rules: Redirection) -> Stored:
 
 
 def _upgrade(proxy_id: str, rules: Redirection) -> None:
-    """Store the flags of an earlier release's rules, and add the guard against local callers."""
+    """Store the flags of rules that lack the guard against local callers, and render the rules again from them."""
     stored = _adopt(rules)
     try:
         wanted, stored = _build(proxy_id, stored.given.over(stored.found), stored)
         _install(wanted, stored.given)
     except click.ClickException as error:  # the other sidecars' flags must still be stored
-        click.echo(f"Warning: {printable(proxy_id)} keeps its earlier rules: {error.message}", err=True)
+        click.echo(f"Warning: {printable(proxy_id)} keeps its rules: {error.message}", err=True)
         return
     stored_redirections.store(proxy_id, stored)
     for port in wanted.service_ports:

@@ -37,7 +37,7 @@ def group_definition(api: Api, name: str) -> dict[str, Json]:
     """Return the definition of an instance of the stored WorkloadGroup `[NAMESPACE/]NAME`. Exit if there is none."""
     key = f"{WORKLOAD_GROUP}/{name if '/' in name else f'{DEFAULT_NAMESPACE}/{name}'}"
     source = api.call("GET", f"/v1/resources/{segment(key)}").json()["Source"]
-    with collect_warnings(lenient=True):  # an earlier release may have stored it
+    with collect_warnings(lenient=True):  # a stored resource may have fields that a write rejects
         reading = read_resources({"": source.encode()})
     if reading.faults:
         api.fail(f"the stored {key} is invalid; apply it again: {reading.faults[0]}")

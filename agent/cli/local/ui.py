@@ -34,7 +34,7 @@ def ui(*, role: str = "", write: bool = False, **_: object) -> None:
     api = connect()
     page = api.call("GET", "/").links.get("alternate", {}).get("url")
     if page is None:
-        api.fail("this agent serves no web UI: it is configured with `ui = false`, or its version is too old")
+        api.fail("this agent serves no web UI: it is configured with `ui = false`")
     access = "all permissions" if write else f"role {role}" if role else "read-only"
     try:
         create_missing_roles(api, () if write else (role or "reader",))

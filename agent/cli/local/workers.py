@@ -56,7 +56,7 @@ def _state(worker: Mapping[str, object]) -> str:
     if "AgeSeconds" in replaced:
         days, seconds = divmod(replaced["AgeSeconds"], 86400)
         text += f" {format_count(days, 'day') if days else format_duration(seconds)} ago"
-    version = replaced.get("Version", "0.8.0 or earlier")
+    version = replaced.get("Version", "an unknown version")
     text += f"; runs {version} for {format_count(replaced['Connections'], 'connection')}"
     if not replaced["DrainReason"]:
         return text

@@ -4,8 +4,6 @@ import shlex
 from typing import Any, Final
 
 from agent.cli.common.client import Api
-from agent.cluster.gossip.servers import SERVER_ROLE, is_below
-from mesh.agent_levels import LEVEL_0_5
 from mesh.model.agent_tls import CONTROLLER_NODES
 
 POLICY: Final = "kubernetes-controller"
@@ -22,7 +20,6 @@ service_prefix "" {
 """
 _TTL: Final = "87600h"  # every new controller pod uses the token
 _USES: Final = 100_000
-_LEFT: Final = 3
 
 
 def install_command(api: Api, cluster_name: str) -> dict[str, Any]:
@@ -46,11 +43,7 @@ def install_command(api: Api, cluster_name: str) -> dict[str, Any]:
 
 
 def _require_ready(api: Api) -> None:
-    """Fail unless the servers accept linked members, and admit no server by anything that a pod receives."""
-    members = api.attempt("GET", "/v1/agent/members").json()
-    servers = (one for one in members if one["Tags"].get("role") == SERVER_ROLE and one["Status"] != _LEFT)
-    if older := [one["Name"] for one in servers if is_below(LEVEL_0_5, one["Tags"])]:
-        api.fail(f"-kubernetes needs Mesh 0.5.0 on all servers; upgrade {', '.join(older)}")
+    """Fail unless the servers admit no server by anything that a pod receives."""
     tls = api.attempt("GET", "/v1/operator/tls").json()
     if not (tls["Required"] and tls["ServersByToken"] and api.attempt("GET", "/v1/acl/mode").json()["Mode"] != "off"):
         api.fail("-kubernetes needs a cluster with agent certificates and ACLs; run `mesh secure -enforce` first")

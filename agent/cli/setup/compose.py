@@ -254,7 +254,7 @@ def _in_folder(invocation: Invocation, command: str) -> str:
 def _files_of(project: AddedProject) -> ComposeFiles:
     """Return a project's files, or only its override if Compose no longer finds that."""
     override, invocation = Path(project.override), invocation_of(project)
-    if not project.folder:  # 0.6.0 has added it
+    if not project.folder:
         bases = override.parent.glob(override.name.replace(OWN_SUFFIX, ".y*ml"))
         files = tuple(path.name for path in bases if path != override)
         invocation = Invocation(folder=str(override.parent), name=project.name, files=files)

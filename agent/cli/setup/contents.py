@@ -41,7 +41,6 @@ def new_cluster_settings(gossip_key: str) -> Settings:
         "encrypt": gossip_key,
         "acl": {"enabled": True, "default_policy": "deny"},
         "default_intention_policy": "deny",
-        "dns_config": {"use_cache": True},
         "snapshot_agent": {"local_storage": {"path": str(DATA_DIR / "backups")}},
     }
 

@@ -38,7 +38,7 @@ _DAY_S: Final = 86_400
 @click.option(
     "-shared-credential",
     is_flag=True,
-    help="Print join commands with a -credential that can change every service for 24 hours, as 0.4.0 did.",
+    help="Print join commands with a -credential that can change every service for 24 hours.",
 )
 @click.option("-primary", default="", metavar="TOKEN", help="Be a secondary datacenter of this token's, or @FILE's.")
 @click.option("-restore", type=click.Path(path_type=Path), help="Continue a lost cluster from this snapshot.")

@@ -36,7 +36,7 @@ def create_credential(api: Api) -> str:
 
 def shares_credential(api: Api) -> bool:
     """Return whether new hosts get a credential: if they obtain no token, or the cluster still has its policy."""
-    if not api.attempt("GET", "/v1/operator/tls").json().get("HostTokens"):
+    if not api.attempt("GET", "/v1/operator/tls").json()["HostTokens"]:
         return True
     return api.attempt("GET", POLICY_PATH, accept=(401, 403, 404)).is_success
 

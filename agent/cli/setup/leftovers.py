@@ -27,11 +27,11 @@ def finish(changes: Changes, api: Api, removal: Removal) -> None:
     node = api.attempt("GET", "/v1/agent/self").json()["Config"]["NodeName"]
     instances = api.attempt("GET", f"/v1/catalog/service/{removal.name}").json()
     if all(row["Node"] == node and row["ServiceID"] in removal.instances for row in instances):
-        response = api.attempt("GET", f"/v1/mesh/remote-use/{removal.name}", accept=(404,))  # from an older agent
-        if others := ", ".join(response.json()["Datacenters"] if response.is_success else ()):
+        remote = api.attempt("GET", f"/v1/mesh/remote-use/{removal.name}").json()
+        if others := ", ".join(remote["Datacenters"]):
             note = f"{removal.name} may still run in {others}, so the intentions that it needs there stay"
             click.echo(f"Note: {note}; see `mesh intention list`", err=True)
-        if not others or response.json()["IsSecondary"]:
+        if not others or remote["IsSecondary"]:
             intentions.delete_created(changes, api, removal.name, keeps_calls=bool(others))
     if removal.token:
         changes.make(f"Delete the ACL token of {removal.instances[0]}", partial(delete_token, removal.token))
@@ -45,9 +45,9 @@ def delete_token(secret: str) -> None:
 
 
 def delete_records(changes: Changes, api: Api, services: Iterable[str]) -> None:
-    """Have the agent delete each service's record once no workload uses it. An older agent responds with 404."""
+    """Have the agent delete each service's record once no workload uses it."""
     for service in services:
-        delete = partial(api.attempt, "DELETE", f"/v1/agent/service-record/{segment(service)}", accept=(404,))
+        delete = partial(api.attempt, "DELETE", f"/v1/agent/service-record/{segment(service)}")
         try:
             changes.make(f"Delete this host's record of {service}", delete)
         except CallFailed as error:

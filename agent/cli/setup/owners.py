@@ -71,7 +71,7 @@ def may_claim(api: Api, names: Sequence[str]) -> bool:
 
 
 def owners_by_name(api: Api) -> dict[str, list[str]]:
-    """Return the hosts that own each name, or nothing if the servers are older or do not respond."""
+    """Return the hosts that own each name, or nothing if the servers do not respond."""
     rows = api.aside(_PATH)
     found = (one for one in rows if isinstance(one, dict)) if isinstance(rows, list) else ()
     return {str(one["Name"]): [*map(str, nodes)] for one in found if isinstance(nodes := one["Nodes"], list)}
@@ -135,7 +135,7 @@ def revoke(*, names: dict[str, list[Json]], **_: object) -> None:
     """Take names from hosts, with their instances, ACL tokens and certificates there. Run it on a server.
 
     The names stay reserved, so their next host needs a grant. The host's sidecars for them stop, and other sidecars
-    reject their certificates, except those that a release before 0.6.0 signed.
+    reject their certificates. The command warns of any exception.
     If you no longer trust the host at all, use `mesh tls revoke -compromised` instead.
     """
     api, failures = connect(), {}

@@ -35,7 +35,7 @@ from mesh.ca.svid import load_certificate
 from mesh.errors import InvalidIdentity, Refused
 from mesh.model.agent_tls import AgentTls, RecoveryKey
 from mesh.model.catalog import VIRTUAL_NETWORK
-from mesh.model.formats import knows
+from mesh.model.formats import Level
 from mesh.model.reserved import is_server_service
 from mesh.names import fold
 from mesh.state.encryption import WRONG_KEY, new_recovery_key
@@ -163,7 +163,7 @@ def _read(backup: RestoreSource, runtime: Runtime) -> tuple[ArchiveMeta, Store, 
     if backup.new_keys:
         membership = _new_membership(store, runtime)
     elif not copies:
-        raise Refused(f"the backup has no agent CA: it is from a release before 0.5, or had no gossip key. {_NEW_KEYS}")
+        raise Refused(f"the backup has no agent CA, as when its cluster had no gossip key. {_NEW_KEYS}")
     elif backup.keyring is not None:
         membership, key = _open(copies[0], backup.keyring), key if len(copies) > 1 else None
     elif len(copies) == 1:
@@ -194,7 +194,7 @@ def _new_membership(store: Store, runtime: Runtime) -> Membership:
     root = agents.create_authority(
         agents.new_key(), serial_number=secrets.randbits(120) | 1, now_s=runtime.unix_time_s()
     )
-    has_tokens = knows(store.formats, "AgentTls.host_tokens")
+    has_tokens = store.formats >= Level.HOST_TOKENS
     state = AgentTls((root,), required=True, servers_by_token=True, clients_by_token=True, host_tokens=has_tokens)
     settings = contents.new_cluster_settings("")
     if (network := store.catalog.virtual_ips.network) not in ("", VIRTUAL_NETWORK):

@@ -263,7 +263,6 @@ def _add_unit(
         units.require_room(unit, definition)
         units.require_same_start(unit, definition)
         definition = replace(definition, source_ip=choose_source_ip(unit, definition, asks=asks))
-        definition = replace(definition, joins_registration=units.may_join_registration(api, unit, definition))
         definition = replace(definition, check_failures=_check_failures(api, definition.check_path))
         start_root_process(changes, "units")  # it tests the kernel, and a claim is permanent
         absent = _prepare_calls(changes, api, name, calls, asks=asks)

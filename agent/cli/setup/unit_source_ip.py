@@ -25,8 +25,8 @@ def choose_source_ip(unit: str, definition: UnitDefinition, *, asks: bool) -> So
     known = read_definitions()
     former = known.get(unit) or known.get(template_of(unit))
     default: SourceIp = "caller-or-local" if is_loopback_only else "caller"
-    mode = definition.source_ip or (former.source_ip if former and former.has_port else default)
-    if mode in ("", "local"):
+    mode = definition.source_ip or ((former.source_ip or "local") if former and former.has_port else default)
+    if mode == "local":
         _print(f"Warning: {unit}: {APPEAR_LOCAL}. To change that, add -source-ip=caller.")
     elif is_loopback_only and mode == "caller-or-local":
         _print(

@@ -146,21 +146,10 @@ def prepare_closing(changes: Changes, api: Api, unit: str, definition: UnitDefin
         click.echo(f"{unit} first joins with its port open, so that callers in the mesh can switch to mTLS.", err=True)
         states = add_unit(changes, unit, replace(definition, is_port_open=True))
         _becomes_ready(api, definition.service, running)
-        if definition.joins_registration and (advice := registration_advice(api, definition.service, states)):
+        if advice := registration_advice(api, definition.service, states):
             raise Refused(f"cannot close the port of {unit}: {advice[0]}. To close it anyway, first stop the unit")
         wait_for_proxies(api)
     click.echo(_CUT_OFF.format(unit), err=True)
-
-
-def may_join_registration(api: Api, unit: str, definition: UnitDefinition) -> bool:
-    """Return False if a failing registration could stop the calls to a unit from before 0.8.0."""
-    former = read_definitions().get(unit)
-    if former is None or former.joins_registration or definition.is_port_registered:
-        return True
-    rows = api.attempt("GET", f"/v1/agent/health/service/name/{definition.service}", accept=(404, 429, 503)).json()
-    return all(
-        row["AggregatedStatus"] in ("passing", "warning") or KIND_KEY in (row["Service"]["Meta"] or {}) for row in rows
-    )
 
 
 def add_unit(changes: Changes, unit: str, definition: UnitDefinition) -> list[UnitState]:

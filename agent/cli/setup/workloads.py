@@ -126,6 +126,7 @@ def run(*, units_once: bool = False) -> None:
         import trio
 
         from agent.integrations.workloads import program
+        from agent.migrations.root.workloads import migrate_workloads
         from agent.system.logs.lines import agent_log
         from agent.system.process import stop_signals
 
@@ -153,6 +154,7 @@ def run(*, units_once: bool = False) -> None:
 
     try:
         with agent_log("INFO", as_json=False, unix_time_s=time.time):
+            migrate_workloads()
             trio.run(serve)
     except* (ConfigError, Refused, OSError) as errors:
         error: BaseException = errors

@@ -19,7 +19,7 @@ from agent.system.error_isolation import isolate_request, retry_on_error
 from agent.system.files import replace_file
 from agent.system.logs.repeats import OutageLog
 from agent.system.ticks import next_multiple
-from mesh.errors import Code, MeshError, ProtocolError, Refused, Unreachable
+from mesh.errors import MeshError, ProtocolError, Refused, Unreachable
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.host_workloads import (
     FailedCalls,
@@ -58,7 +58,7 @@ class AgentLink:
     Each workload is either wanted, failed, retained or unwanted. `keep` and `remove` do not wait for the agent.
 
     The updates of units whose sidecars already serve travel in batches, and so do the reports of successors. What a
-    batch has not achieved is repeated as a single request. That has the exact error, and an older agent accepts it.
+    batch has not achieved is repeated as a single request, which has the exact error.
     """
 
     def __init__(self, client: AgentClient, nursery: trio.Nursery) -> None:
@@ -240,7 +240,7 @@ class AgentLink:
                     with isolate_request(f"workload {workload_id}", "sending it to the agent"):
                         await self._send(workload_id)
             except (MeshError, OSError) as error:
-                if not isinstance(error, Unreachable):  # in an upgrade, the former agent rejects new fields
+                if not isinstance(error, Unreachable):
                     outage.fail(f"cannot update {workload_id}, retrying: {error}")
                 self._unsent.add(workload_id)
                 with trio.move_on_after(backoff.fail()):
@@ -275,20 +275,10 @@ class AgentLink:
             result = await self._batches.submit(("update", workload_id))
             status = result.workloads.get(workload_id) if result else None
             spec = latest if isinstance(latest := self._wanted.get(workload_id), WorkloadSpec) else spec
-        status = status or _decode(await self._put(workload_id, spec), WorkloadStatus)
+        status = status or _decode(await self._call("PUT", f"workload/{workload_id}", spec), WorkloadStatus)
         self._follow_range(status)
         self.statuses[workload_id] = status
         return status
-
-    async def _put(self, workload_id: str, spec: WorkloadSpec) -> bytes:
-        """Send a workload. An agent that awaits its upgrade must not keep it stopped because of a mere report."""
-        try:
-            return await self._call("PUT", f"workload/{workload_id}", spec)
-        except Refused as error:
-            if error.code != Code.UNKNOWN_FIELD or (plain := spec.without_new_reports()) == spec:
-                raise
-            _LOG.info("sending %s without the reports that need a newer agent: %s", workload_id, error)
-        return await self._call("PUT", f"workload/{workload_id}", plain)
 
     async def _send_batch(self, items: list[tuple[Literal["update", "successor"], str]]) -> WorkloadBatchResult | None:
         """Send the latest state of some workloads. Return None if the agent has rejected the whole request."""

@@ -24,6 +24,7 @@ from agent.integrations.workloads.resolvers import (
     upstream_dns,
 )
 from agent.integrations.workloads.source import RUN_DIR
+from agent.integrations.workloads.source_ip_defaults import with_default_source_ip
 from agent.system.netns.network import Network
 from agent.system.syscalls import pidfd_open
 from mesh.authz.bypasses import open_ports_meta
@@ -73,7 +74,6 @@ class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's 
     closed_ports: tuple[int, ...] = ()  # published, but not open
     has_host_dns: bool = False  # it has no name servers or search domains of its own
     resumed: int = 0  # how often it has outlived a drain
-    closes_udp: bool = False  # not if it started before 0.6.0, so that a warning precedes the change
     virtual_network: str = VIRTUAL_NETWORK  # at its start
     # Those of an automatic container, from before its first instruction or from the engine. It could add others itself.
     interfaces: tuple[str, ...] = ()
@@ -83,15 +83,17 @@ class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's 
     outbound_port: int = OUTBOUND_PORT
     bypasses: tuple[str, ...] = (HAS_NET_RAW,)
     resolvers: tuple[str, ...] = ()
-    dns: StubSettings | None = None  # None if it started before 0.7.0, since it may have edited its files
+    dns: StubSettings | None = None  # those at its start, if known; it may have edited its files since
     upstream_dns: StubSettings | None = None
     deferral: tuple[float, float] | None = None  # the Unix times between which its start was deferred
     has_missed_checks: bool = False  # its HEALTHCHECK could not run while it was deferred, and has not passed since
-    is_earlier_service: bool = True  # see `earlier_services`
     source_interfaces: tuple[str, ...] = ()  # like `interfaces`, for a container with `mesh.service`
     exposed_ports: tuple[int, ...] = ()
     crashes: CrashLoop = CrashLoop()
     captured: tuple[Address, ...] = ()
+    # Only PREVIOUS reads these two, after a rollback. Without them it would open UDP ports and change source addresses.
+    closes_udp: bool = True
+    is_earlier_service: bool = False
 
     @property
     def workload_id(self) -> str:
@@ -122,13 +124,12 @@ async def new_record(
         name=details.name.lstrip("/") or state.id[:12],
         pid=state.pid,
         started=start_time(state.pid),
-        labels=await engine.labels(details, bundle.hosts_file().parent),
+        labels=with_default_source_ip(await engine.labels(details, bundle.hosts_file().parent)),
         hosts_file=str(bundle.hosts_file()),
         hostname=bundle.hostname,
         has_host_dns=details.host_config.has_host_dns,
         health="starting" if details.config.has_healthcheck else "",
         stop_signal=str(details.config.stop_signal),
-        closes_udp=True,
         exposed_ports=tuple(sorted(details.exposed_ports("tcp"))),
         has_pending_labels=True,
         bypasses=bundle.bypasses(may_drop=not (engine.name == "Podman" or details.host_config.adds_net_raw)),
@@ -175,7 +176,6 @@ class Container:
         self.stored = b""  # the record in its file
         self.names = ContainerNames(record.hosts_file, record.hostname)
         self.conflicts: tuple[str, ...] = ()  # the warnings about names that its neighbours have
-        self.label_warnings: tuple[str, ...] = ()
         self.effect_warnings: tuple[str, ...] = ()
         self.address = "127.0.0.1"  # to which its sidecar connects
         self.listening: dict[str, tuple[int, ...]] = {}  # the ports at each of its addresses
@@ -227,7 +227,6 @@ class Container:
             self.record.labels,
             self.virtual_network,
             self.reach,
-            closes_udp=self.record.closes_udp,
             outbound_port=self.record.outbound_port,
             logs_refusals=self.logs_refusals,
             can_rewrite=self.network.can_rewrite,
@@ -284,8 +283,7 @@ class Container:
         new_udp = new_udp and new_udp & {one.port for one in self.network.udp_listeners()}
         self._used_udp |= new_udp
         ports = {tcp.port for tcp in listeners if tcp.address != _DOCKER_DNS} - {self.record.outbound_port}
-        declared = self.record.labels.ports
-        exposed = () if self.record.is_earlier_service else self.record.exposed_ports
+        declared, exposed = self.record.labels.ports, self.record.exposed_ports
         has_changed = self._other_ports.observe(declared, ports, exposed, time.monotonic()) or bool(new_udp)
         if self._scanned == (scanned := (addresses, self.address, listeners)):
             return has_changed
@@ -353,19 +351,16 @@ class Container:
         else:
             self.record.source_interfaces = interfaces
 
-    def _source_ip(self) -> tuple[bool | None, dict[str, tuple[str, str]]]:
-        """Return its sidecar's `preserve_source_ip`, or None for the default, and the hint if callers appear local."""
+    def _source_ip(self) -> tuple[bool, dict[str, tuple[str, str]]]:
+        """Return its sidecar's `preserve_source_ip`, and the hint if callers appear local."""
         labels = self.record.labels
         text = f"callers from other hosts appear local, at {'its host' if labels.is_automatic else 'its own address'}"
         fix = f"to show it their addresses, set the label {SOURCE_IP}=caller"
-        setting: bool | None = False
-        if self.record.is_earlier_service and not labels.source_ip:
-            setting = None
-        elif not (self.address != "127.0.0.1" and self.network.has_default_route()):
+        if not (self.address != "127.0.0.1" and self.network.has_default_route()):
             text, fix = f"{text}, because it has no default route", "connect it to a network that is not internal"
         elif labels.source_ip != "local":
             return self.network.can_rewrite, {}  # a warning reports a kernel that cannot
-        return setting, {SOURCE_IP_HINT: (text, fix)} if labels.ports else {}
+        return False, {SOURCE_IP_HINT: (text, fix)} if labels.ports else {}
 
     def spec(self) -> WorkloadSpec:
         """Return the registration. Raises OSError.
@@ -444,7 +439,7 @@ class Container:
             )
         if self.record.health == "unhealthy":
             warnings.append(f"its HEALTHCHECK fails; see `{self.record.engine.lower()} inspect {self.record.name}`")
-        of_labels = (*self.label_warnings, *self.effect_warnings, *self.conflicts, *self.names.warnings)
+        of_labels = (*self.effect_warnings, *self.conflicts, *self.names.warnings)
         of_egress = self.egress.warnings(self.record.bypasses, self.record.labels.meta, is_container=True)
         return (*of_egress, *of_labels, *self.udp_warnings(), *warnings, *self._port_warnings())[:_WARNINGS_MAX]
 
@@ -472,13 +467,11 @@ class Container:
             return
         labels, bound = self.record.labels, self.network.udp_listeners()
         used = {one.port for one in bound if not ip_address(one.address).is_loopback}
-        if self.record.closes_udp:  # otherwise a needless warning ends with the next start
-            used = {port for port in used if port < EPHEMERAL_PORT_MIN}  # the others usually wait for replies
+        used = {port for port in used if port < EPHEMERAL_PORT_MIN}  # the others usually wait for replies
         if closed := sorted((used | self._used_udp) - {*labels.open_ports, *labels.open_udp_ports}):
             ports = ",".join(f"{port}/udp" for port in closed[:_WARNINGS_MAX])
-            effect = "it receives" if self.record.closes_udp else "from its next start, it will receive"
             fix = f"add that to the label {OPEN_PORTS} and send to its IP address, or in Compose remove {SERVICE}"
-            yield f"{effect} only replies at {ports}; to accept all datagrams, {fix}"
+            yield f"it receives only replies at {ports}; to accept all datagrams, {fix}"
 
 
 def _signal_number(name: str) -> int:

@@ -18,7 +18,7 @@ from mesh.workloads.container_life import ContainerLife, Phase
 _LOG = logging.getLogger("mesh.workloads")
 
 _REJECTIONS: Final = RUN_DIR / "rejected"  # also in runtime.c, which removes one when it defers a later start
-_CRASH_SUFFIX: Final = ".crash"  # 0.7.0 ignores such a file, and would otherwise start the container
+_CRASH_SUFFIX: Final = ".crash"
 TEXT_CHARACTERS_MAX: Final = 512  # of a failure's parts, which can quote an image's labels
 
 

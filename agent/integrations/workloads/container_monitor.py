@@ -2,7 +2,6 @@
 
 import logging
 import math
-from pathlib import Path
 from typing import Final, NoReturn
 
 import msgspec
@@ -100,8 +99,7 @@ class ContainerMonitor:
         while True:
             container.changed = trio.Event()
             try:
-                container.update(details := await engine.inspect(record.id))
-                container.label_warnings = await engine.label_warnings(details, Path(record.hosts_file).parent)
+                container.update(await engine.inspect(record.id))
                 self.publish(container)
             except (MeshError, OSError):
                 await trio.sleep(_INSPECT_RETRY_S)

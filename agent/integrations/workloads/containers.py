@@ -32,8 +32,7 @@ from agent.integrations.workloads.deferred_starts import (
     deferred_starts,
     is_alive,
 )
-from agent.integrations.workloads.earlier_services import EarlierServices
-from agent.integrations.workloads.engine import IMAGE_LABELS_FILE, Bundle, Engine, RuntimeState, decode, local_engines
+from agent.integrations.workloads.engine import Bundle, Engine, RuntimeState, decode, local_engines
 from agent.integrations.workloads.engine_watcher import EngineWatcher
 from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.guests import Guests
@@ -42,8 +41,8 @@ from agent.integrations.workloads.label_keeper import LabelKeeper
 from agent.integrations.workloads.name_keeper import NameKeeper
 from agent.integrations.workloads.project_keeper import ProjectKeeper
 from agent.integrations.workloads.project_store import ProjectStore
-from agent.integrations.workloads.projects import added_projects
 from agent.integrations.workloads.source import PROCESS
+from agent.integrations.workloads.source_ip_defaults import with_default_source_ip
 from agent.system.error_isolation import (
     InternalFailure,
     Tasks,
@@ -92,7 +91,6 @@ class Containers:
         self._resuming: set[str] = set()
         self._locks: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()  # for a container's enrollments
         self._reporter = reporter
-        self._earlier = EarlierServices()
         self._lives = ContainerLives(agent)
         docker, projects = self._engines["Docker"], ProjectStore(agent)
         self._store = projects
@@ -120,15 +118,6 @@ class Containers:
         RECORDS.mkdir(0o700, exist_ok=True)
         for path in RECORDS.glob("*.json"):  # without a checkpoint, so the broker's first client finds them all
             self._adopt(path)
-        self._earlier.adopt(
-            (container.service for container in self._running.values() if container.record.is_earlier_service),
-            (
-                service
-                for project in added_projects().values()
-                if not project.commanded_at
-                for service in project.services
-            ),
-        )
         task_status.started()
         async with trio.open_nursery() as nursery:
             tasks: Tasks = {
@@ -158,13 +147,10 @@ class Containers:
                     self._broker.remove(record.namespace)
 
     def _open(self, record: Record) -> None:
-        service, looks_earlier = record.labels.service, record.is_earlier_service
-        record.is_earlier_service = self._earlier.classify(service, looks_earlier=looks_earlier)
+        record.labels = with_default_source_ip(record.labels)  # PREVIOUS stores only the container's own label
         container = Container(record)
         try:
             self._broker.add(container.namespace, container.network.descriptor)
-            if not container.unstopped_file.exists():  # 0.7.0 wrote none
-                container.note_signal("")
             self._track(container)
         except BaseException:
             container.close()
@@ -259,8 +245,6 @@ class Containers:
                 start, attempt.subject = details.start, f"container {name}"
                 record = await new_record(engine, state, bundle, details, self._agent.virtual_network)
                 service = record.labels.service
-                own_file = Path(record.hosts_file).with_name(IMAGE_LABELS_FILE)
-                record.is_earlier_service = self._earlier.includes(service, own_file)
                 if deferred:
                     record.deferral, record.has_missed_checks = (deferred.since, time.time()), True
                 start = Start.JOB if record.labels.is_one_off else start

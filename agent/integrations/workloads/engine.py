@@ -49,7 +49,6 @@ IMAGE_LABELS_FILE: Final = "mesh-image-labels.json"  # beside the hosts file, so
 # It exists from a start until a stop signal, and names any other signal. Podman 4.3 does not show a user's stop, and
 # Docker records any signal as one, even SIGHUP.
 UNSTOPPED_FILE: Final = "mesh-unstopped"
-_NO_IMAGE_FILE: Final = "mesh-image-missing"  # marks a container that keeps the labels of an earlier release
 FILE_BYTES_MAX: Final = 4 << 20  # an image chooses the size of its labels and its environment
 RESPONSE_BYTES_MAX: Final = 32 << 20
 _IMAGE_WAIT_S: Final = 10.0
@@ -505,20 +504,6 @@ class Engine:
             return _read(hosts_file.parents[1] / container_id / _DOCKER_HOST_FILE, _HostConfig).runtime != RUNTIME
         return False
 
-    async def label_warnings(self, details: Details, folder: Path) -> tuple[str, ...]:
-        """Check the labels of an enrolled container, which an earlier release may have taken from its image.
-
-        If the image is gone, the container keeps these labels, because the next reboot would otherwise stop it.
-        Raises OSError.
-        """
-        try:
-            await self.labels(details, folder)
-        except NotFound:
-            replace_file(folder / _NO_IMAGE_FILE, b"", durable=False)
-        except (MeshError, OSError) as error:
-            return (f"its next start will fail: {error}",)
-        return (_NO_IMAGE,) if (folder / _NO_IMAGE_FILE).exists() else ()
-
     async def labels(self, details: Details, folder: Path | None, *, may_store: bool = True) -> Labels:
         """Return the settings that the operator has given a container. Raises MeshError or OSError.
 
@@ -529,8 +514,7 @@ class Engine:
         with suppress(OSError, ProtocolError):
             of_image = _read(folder / IMAGE_LABELS_FILE, dict[str, str]) if folder else None
         if of_image is None:
-            has_image = details.image and not (folder and (folder / _NO_IMAGE_FILE).exists())
-            of_image = await self._image_labels(details.image) if has_image else {}
+            of_image = await self._image_labels(details.image) if details.image else {}
             if folder and may_store:
                 with suppress(OSError):  # on a full disk, the next start asks the engine again
                     replace_file(folder / IMAGE_LABELS_FILE, msgspec.json.encode(of_image), durable=False)
@@ -642,9 +626,7 @@ class Engine:
     async def describe(self, state: RuntimeState, hosts_file: Path) -> Details:
         """Return the name and the settings of a container whose start is held. Raises MeshError or OSError."""
         self.changes += 1
-        folder = hosts_file.parents[1] / state.id
-        host_config = _read(folder / _DOCKER_HOST_FILE, _HostConfig)
-        return msgspec.structs.replace(_read(folder / _DOCKER_FILE, Details), host_config=host_config)
+        return docker_details(hosts_file.parents[1] / state.id)
 
     def is_running(self) -> bool:
         return os.access(self._proof, os.F_OK)
@@ -734,6 +716,12 @@ class Podman(Engine):
             if one.id == state.id:
                 return one.image
         raise NotFound("Podman's storage does not list its image; do not use --transient-store")
+
+
+def docker_details(folder: Path) -> Details:
+    """Read the files in a Docker container's folder. Raises MeshError or OSError."""
+    host_config = _read(folder / _DOCKER_HOST_FILE, _HostConfig)
+    return msgspec.structs.replace(_read(folder / _DOCKER_FILE, Details), host_config=host_config)
 
 
 def local_engines() -> tuple[Engine, ...]:

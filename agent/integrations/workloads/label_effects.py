@@ -53,8 +53,6 @@ class LabelEffects:
             await self.reserve(service, {name for replica in replicas for name in replica.upstreams.values()})
             self._callers[service] = {name for replica in replicas for name in replica.callers}
             self._sites[service] = {host for replica in replicas for host in replica.sites}
-            if not is_start and labels.sites and not (_WITHDRAWN / service).exists():  # 0.7.0 has applied the label
-                _store_names(_WITHDRAWN / service, {SITE + host for host in self._sites[service]})
             return await self._apply_latest(labels, is_start=is_start)
 
     async def repeat(self, labels: Labels) -> tuple[str, ...]:
@@ -92,7 +90,7 @@ class LabelEffects:
     async def _send(self, service: str, params: dict[str, str] | None = None, *, added: str = "") -> _State:
         """Send the latest lists. `added` is a site that was just published, and may be withdrawn already."""
         async with self._sending:
-            callers, withdrawn = self._callers[service], _withdrawn(service)
+            callers, withdrawn = self._callers[service], _stored_names(_WITHDRAWN / service)
             if added:
                 _store_names(_WITHDRAWN / service, withdrawn := withdrawn | {added})
             body = {"DestinationName": service, "Names": sorted(callers), "Withdrawn": sorted(withdrawn)}
@@ -165,12 +163,6 @@ class LabelEffects:
 def has_new_callers(labels: Labels) -> bool:
     """Return whether the labels name a caller that no earlier container of the service has allowed."""
     return not _stored_names(_CALLERS / labels.service).issuperset(labels.callers)
-
-
-def _withdrawn(service: str) -> set[str]:
-    """Return the names not to add again. After an upgrade, those are all sites that the label has published."""
-    path = _WITHDRAWN / service
-    return _stored_names(path) if path.exists() else {SITE + host for host in _stored_names(_SITES / service)}
 
 
 def _stored_names(path: Path) -> set[str]:

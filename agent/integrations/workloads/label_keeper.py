@@ -57,7 +57,7 @@ class LabelKeeper:
                 await self._effects.allow(labels.service, labels.callers)
 
     async def apply(self, container: Container, running: Mapping[str, Container]) -> None:
-        """Apply a container's labels, also after an upgrade, and repeat that, because a restore can undo it."""
+        """Apply a container's labels, and repeat that, because a restore can undo it."""
         record, backoff, is_applied = container.record, Backoff(*_EFFECTS_RETRY_S), False
         self._projects.claim(record.labels.project, container.service)
         while not record.labels.is_one_off:

@@ -18,7 +18,6 @@ import msgspec
 import trio
 
 from agent.integrations.workloads import override_update
-from agent.integrations.workloads.compose_files import OWN_SUFFIX
 from agent.integrations.workloads.engine import Engine
 from agent.integrations.workloads.override_update import Update, Versions, file_versions
 from agent.integrations.workloads.project_store import ProjectStore
@@ -26,8 +25,7 @@ from agent.system.backoff import Backoff
 from agent.system.program import command
 from agent.system.progress import move_on_unless_starved
 from mesh.errors import MeshError
-from mesh.workloads.labels import COMPOSE_PROJECT
-from mesh.workloads.project_record import AddedProject
+from mesh.workloads.project_record import AddedProject, labelled_paths
 
 _LOG = logging.getLogger("mesh.workloads")
 
@@ -35,6 +33,7 @@ POLL_S: Final = 0.5  # unlike inotify, polling also sees replaced folders and ne
 _UPDATE_S: Final = 60.0
 _RETRY_S: Final = 5.0, 300.0
 _CHILDREN_MAX: Final = 2  # they count against this process's memory limit
+_UNKNOWN_FILES: Final = "its override cannot follow its files, which are unknown; run `mesh compose add` with its flags"
 
 
 class OverrideFollower:
@@ -61,8 +60,7 @@ class OverrideFollower:
                     deployed_at = newest
             current = await trio.to_thread.run_sync(file_versions, loaded, limiter=thread, abandon_on_cancel=True)
             if not record.folder:
-                with suppress(MeshError):  # Docker is stopped
-                    await self._find_invocation(record)
+                self._store.report(name, "files", [_UNKNOWN_FILES])
                 await trio.sleep(_RETRY_S[0])
             elif (
                 (current != loaded and current != before)
@@ -149,32 +147,12 @@ class OverrideFollower:
                 self._store.change(
                     record.name,
                     folder=folder,
-                    files=record.files and _paths(labels, "config_files"),
-                    env_files=record.env_files and _paths(labels, "environment_file"),
+                    files=record.files and labelled_paths(labels, "config_files"),
+                    env_files=record.env_files and labelled_paths(labels, "environment_file"),
                     override=str(await trio.Path(folder, record.subfolder).resolve() / Path(record.override).name),
                 )
                 return True
         return False
-
-    async def _find_invocation(self, record: AddedProject) -> None:
-        """Complete a record of 0.6.0 from the labels that Compose has given the project's newest container."""
-        listed = sorted(await self._docker.containers(), key=lambda summary: -summary.created)
-        labels = next((summary.labels for summary in listed if record.includes(summary.labels or {})), None) or {}
-        files, env_files = _paths(labels, "config_files"), _paths(labels, "environment_file")
-        override = Path(record.override)
-        if not override.name.endswith(OWN_SUFFIX):
-            files = ()
-        elif override.name not in (Path(path).name for path in files):
-            problem = "its override cannot follow its files, which are unknown; run `mesh compose add` with its flags"
-            self._store.report(record.name, "files", [problem])
-            return
-        if self._store.records.get(record.name) == record:
-            folder = str(override.parent)
-            self._store.change(record.name, folder=folder, files=files, env_files=env_files, name_flag=record.name)
-
-
-def _paths(labels: dict[str, str], key: str) -> tuple[str, ...]:
-    return tuple(filter(None, labels.get(f"{COMPOSE_PROJECT}.{key}", "").split(",")))
 
 
 async def _kill_group(process: trio.Process) -> None:

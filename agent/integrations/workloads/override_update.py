@@ -79,7 +79,7 @@ def _update(result: Update, record_file: Path, lock: int) -> None:
         raise Refused(f"{override.parent} has no Compose file; run `mesh compose add` in the project's folder")
     texts = _read_inputs(result, files.paths)
     former = read_text(files.override)
-    if not (record.commanded_at or record.declared or MARK in former):  # with 0.6.0, it could leave in this way
+    if not (record.commanded_at or record.declared or MARK in former):  # only the mark shows that it is added
         fix = f"run `mesh compose add`, or `mesh compose remove -p {record.name}`"
         raise Refused(f"Mesh's lines were deleted from {files.override}; {fix}")
     files, project = _load(files, without_runtime(former), texts)

@@ -114,8 +114,7 @@ class ProjectStore:
                 for member in members
                 if member.labels
             ]
-            is_known = former.folder or former.definitions
-            record = self.records[name] = (former.with_containers if is_known else former.adopting)(containers)
+            record = self.records[name] = former.with_containers(containers)
             if record.aliases() != former.aliases():
                 aliases = ",".join(map("=".join, sorted(record.aliases().items()))) or "none"
                 _LOG.info("project %s now has the aliases: %s", name, aliases)

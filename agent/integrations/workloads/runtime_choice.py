@@ -21,7 +21,7 @@ async def prepare_runtime(docker: Engine, details: Details, folder: Path) -> Non
     """Update the files for the container in `folder`. If Docker does not respond, its latest settings apply."""
     chosen, is_later = folder / NAME_FILE, details.has_been_started_before
     try:
-        if is_later and not chosen.exists():  # an earlier release has started it with runc
+        if is_later and not chosen.exists():  # a start that has recorded no runtime has used runc
             replace_file(chosen, STOCK.encode())
         if not chosen.exists() or chosen.read_text() != STOCK:
             with trio.move_on_after(_LATER_START_S if is_later else _FIRST_START_S):

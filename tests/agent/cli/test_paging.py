@@ -1,11 +1,9 @@
 """Scheduled checks against servers that keep incidents as PagerDuty's Events API and Opsgenie's Alert API document."""
 
-import hashlib
 import json
 import os
 import random
 import threading
-import time
 from http.server import BaseHTTPRequestHandler, HTTPServer
 from types import SimpleNamespace
 
@@ -186,7 +184,7 @@ def test_a_rejected_event_blocks_no_other_and_a_storm_is_sent_in_parts(service, 
 
 
 @pytest.mark.parametrize("keeps_key_in_url", [True, False])
-def test_an_incident_of_0_8_is_not_repeated_and_is_resolved_with_its_last_problem(service, hosts, keeps_key_in_url):
+def test_an_incident_of_0_8_is_replaced_by_one_for_each_problem(service, hosts, keeps_key_in_url):
     hosts.url, service.open["h1"] = f"{PAGERDUTY}?action=map&dedup=HOST", "opened by 0.8.0"
     former = hosts.select("h1")
     notifications.HISTORY_FILES[0].write_text(
@@ -198,11 +196,22 @@ def test_an_incident_of_0_8_is_not_repeated_and_is_resolved_with_its_last_proble
         hosts.url = f"{PAGERDUTY}?action=map"
         notifications.hand_over(former, hosts.select("h1"))
     hosts.run(3, failing("api", "warning"))
-    assert list(service.open.values()) == ["opened by 0.8.0"]
+    assert ["at api" in text for text in service.open.values()] == [True]
     hosts.run(2, failing("db"), failing("api", "warning"))
     assert len(service.open) == 2
     hosts.run(2, failing("db"))
     assert ["at db" in text for text in service.open.values()] == [True]
+
+
+def test_an_incident_that_0_9_has_adopted_is_replaced_by_one_for_each_problem(service, hosts):
+    hosts.run(3, failing("api"), failing("db"))
+    path, service.open = notifications.HISTORY_FILES[0], {"h1": "opened by 0.8.0"}
+    stored = json.loads(path.read_text())
+    tracked = [entry | {"incident": "earlier"} for entry in stored["tracked"]]
+    path.write_text(json.dumps(stored | {"tracked": tracked, "incidents": [{"name": "earlier", "key": "h1"}]}))
+    (hosts.folder / "format").unlink()
+    hosts.run(1, failing("api"), failing("db"))
+    assert (len(service.open), "h1" in service.open) == (2, False)
 
 
 def test_open_problems_move_to_a_new_receiver_and_are_resolved_when_the_schedule_ends(service, hosts):
@@ -367,13 +376,6 @@ def test_the_upgrade_of_a_host_without_problems_does_not_resolve_a_key_that_host
     assert "all" in service.open
 
 
-def test_an_upgraded_host_respects_the_claim_of_a_host_of_0_8_with_the_same_key(service, hosts):
-    hosts.url = f"{PAGERDUTY}?action=map&dedup=all"
-    hosts.tags["one", "old"] = f"{hashlib.sha256(hosts.url.encode()).hexdigest()[:4]}:{time.time():.0f}:0:c"
-    hosts.run(3, failing("api"))
-    assert not service.pages
-
-
 def missing_keys(issuer):
     return Finding.of(kinds.JWKS_UNAVAILABLE, f"no keys of {issuer}", qualifier=issuer)
 
@@ -384,12 +386,6 @@ def test_a_hosts_claim_does_not_hide_another_problem_of_the_same_topic(service, 
         hosts.check(node, [(missing_keys(issuer), "agent") for issuer in found[node]])
     assert [page[-12:] for page in service.pages] == ["no keys of a", "no keys of b"]
     assert service.events == 2
-
-
-def test_a_claim_of_0_8_covers_all_problems_of_its_topic(service, hosts):
-    hosts.tags["one", "old"] = f"{hashlib.sha256(hosts.url.encode()).hexdigest()[:4]}:{time.time():.0f}:0:j"
-    hosts.run(3, missing_keys("a"), scope="agent")
-    assert not service.pages
 
 
 def test_the_claims_of_many_problems_fit_into_a_gossip_tag(service, hosts):

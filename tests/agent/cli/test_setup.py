@@ -74,12 +74,12 @@ def test_a_new_server_gets_the_leaders_policies_and_no_others(tmp_path, leaders)
     assert new.acl == leader.acl
 
 
-@pytest.mark.parametrize(("leaders", "is_on"), [(FIRST_SERVER, True), (SERVER, False)])
-def test_only_the_hosts_of_a_new_cluster_cache_lookups_by_default(tmp_path, leaders, is_on):
+@pytest.mark.parametrize("leaders", [FIRST_SERVER, SERVER])
+def test_the_hosts_of_every_cluster_cache_lookups_by_default(tmp_path, leaders):
     leader, own = configuration(tmp_path, leaders), {"dns_config": {"only_passing": True}}
     for settings in (shared_settings(leader), host_settings(leader)):
         dns = configuration(tmp_path, SERVER | settings, own).dns
-        assert (dns.use_cache, dns.only_passing) == (is_on, True)
+        assert (dns.use_cache, dns.only_passing) == (True, True)
 
 
 def test_removing_a_join_token_needs_no_restart(tmp_path):

@@ -53,11 +53,6 @@ def test_of_two_labels_the_latest_change_wins_and_a_plain_redeployment_does_not(
     assert "api has db=new, web has db=old" in next(record.disagreements())
 
 
-def test_an_upgrade_keeps_the_target_that_the_former_release_chose():
-    containers = [container("web", 1, "old"), container("api", 2, "new")]
-    assert EMPTY.adopting(containers).with_containers(containers).with_containers([]).aliases() == {"db": "old"}
-
-
 def test_an_overruled_container_is_reported_only_against_the_files():
     old = [container("web", 1, "old")]
     record = EMPTY.with_containers(old).with_command({"web": labels("web", "new")})

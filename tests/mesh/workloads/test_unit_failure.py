@@ -31,9 +31,3 @@ def test_a_failure_lasts_until_a_clean_exit_or_an_operators_command(states, expe
 def test_a_failed_command_is_not_reported_with_the_status_of_the_main_process(exit_status, cause):
     spec = WorkloadSpec(service="api", kind="unit", health="critical", result="exit-code", exit_status=exit_status)
     assert cause in crash_of(spec)
-
-
-def test_each_field_after_0_8_0_is_a_setting_or_is_left_out_for_an_older_agent():
-    fields = WorkloadSpec.__struct_fields__
-    spec = WorkloadSpec(service="api", kind="unit", **dict.fromkeys(fields[fields.index("captured_digest") + 1 :], 7))
-    assert [name for name in fields if getattr(spec.without_new_reports(), name) == 7] == ["check_failures"]

@@ -11,6 +11,7 @@ from tests.packages.twin.cases import in_both_forms
 from tests.packages.twin.deployment import DAY_S, RENEWAL_AGE_S_MAX, REPAIR_S
 from tests.packages.twin.events import ACTIONS, PARTS, SERVER_POWER, time_passes
 from tests.packages.twin.stack import ALLOWED, CLIENT, DENIED, MESH, OTHER_CLIENT, REVOKED_APPS, apps_on, hosts_of
+from tests.packages.workload_hosts import PREVIOUS_RELEASE
 from tests.support.host.seeds import run_seed
 
 SEQUENCES = int(os.environ.get("TWIN_SEQUENCES", "2"))
@@ -122,7 +123,7 @@ def test_local_calls_outlast_all_certificates_and_the_rest_returns_with_the_serv
     twin.finish()
 
 
-@in_both_forms("release", {"from-0.6.0": ("fd6d0e17",)}, turns=2)
+@in_both_forms("release", {"from-previous": (PREVIOUS_RELEASE,)}, turns=2)
 def test_services_of_a_release_survive_its_replacement_without_the_server(twin):
     twin.remove(SERVER_POWER)
     twin.play("upgrade")

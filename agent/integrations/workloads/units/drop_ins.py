@@ -7,14 +7,12 @@ from typing import Final
 
 from agent.system.files import replace_file
 from mesh.errors import ConfigError
-from mesh.workloads.hosts import has_names
-from mesh.workloads.units import UnitDefinition, definition_in, drop_in, hosts_file, template_of
+from mesh.workloads.units import UnitDefinition, definition_in, drop_in, template_of
 
 _LOG = logging.getLogger("mesh.workloads")
 
 _FOLDER: Final = Path("/etc/systemd/system")
 _DROP_IN: Final = "mesh.conf"
-_OF_0_5: Final = "-c 'mesh-runtime call"  # those drop-ins mount the hosts file of every unit
 
 
 def drop_in_path(unit: str) -> Path:
@@ -28,10 +26,7 @@ def mounts_hosts_file(unit: str) -> bool:
 
 def wanted_drop_in(unit: str, definition: UnitDefinition, *, needs_mount: bool = False) -> str:
     """Return a unit's drop-in. A mount stays once it is there, so that a deleted intention shows as a denial."""
-    is_unused = _OF_0_5 in _read(drop_in_path(unit)) and not has_names(
-        _read(Path(hosts_file(definition.service, unit)))
-    )
-    is_needed = needs_mount or (mounts_hosts_file(unit) and not is_unused)
+    is_needed = needs_mount or mounts_hosts_file(unit)
     related = {unit, template_of(unit), unit.replace("@.service", "@*.service"), "service"}
     later = (path for name in related for path in _FOLDER.glob(f"{name}.d/*.conf") if path.name > _DROP_IN)
     is_cleared = any(re.search(r"^\s*ExecStartPre\s*=\s*$", _read(path), re.MULTILINE) for path in later)

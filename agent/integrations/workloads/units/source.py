@@ -363,7 +363,7 @@ class Units:
         self._unknown.clear()
         for unit in [unit for unit in self._units.values() if unit.defined_by]:
             if defined := self._definition_of(unit.name):  # these fields need no new registration
-                fields = "meta", "source_ip", "is_port_open", "joins_registration"
+                fields = "meta", "source_ip", "is_port_open"
                 unit.definition = replace(unit.definition, **{name: getattr(defined[1], name) for name in fields})
             if defined != (unit.defined_by, unit.definition):
                 self._forget(unit)

@@ -206,7 +206,7 @@ class Unit:
         has_changed = (self.is_listening, self._accepting, self._shares_port) != former
         if self.definition.is_port_registered and not own:
             return has_changed  # one of its listeners is about to become its port
-        if self.definition.source_ip and self.cgroup:  # the callers of an earlier unit may rely on any number
+        if self.definition.has_port and self.cgroup:
             ports = {listener.port for listener in own}.union(tcp.ports_by_cgroup[self.cgroup.inode] if tcp else ())
             has_changed |= self.other_ports.observe((self.port,), ports, (), time.monotonic())
         return has_changed
@@ -251,7 +251,7 @@ class Unit:
             closed_ports=(self.port,) if self.port and not self.is_listening else (),
             address=address.dialed,
             check_address=address.check_address,
-            preserves_source_ip=address.preserves_source_ip if self.definition.source_ip else None,
+            preserves_source_ip=address.preserves_source_ip if self.definition.has_port else None,
             other_ports=self.other_ports.listed,
             is_opening_ports=self.other_ports.is_opening,
             hints=address.hints | self.other_ports.hints("call those at the host's address") | self._hosts_hints(),
@@ -263,7 +263,7 @@ class Unit:
             egress_mode=self.egress.applied,
             routed_ports=self.egress.applied_routed.numbers,
             registers_port=self.definition.is_port_registered,
-            joins_registration=self.definition.joins_registration,
+            joins_registration=self._kind == "unit",
             port_access="leaving" if self.is_leaving else access,
             captured_digest=self.captured_digest,
             result=self.last_failure.result,
@@ -283,7 +283,7 @@ class Unit:
     @property
     def _reported_start(self) -> float:
         """The time by which the agent assigns the application's registrations to runs."""
-        if not self.definition.joins_registration:
+        if self._kind != "unit":
             return 0.0
         return self.started_at or int(self.state.inactive_exit_timestamp or 0) / 1e6
 

@@ -76,7 +76,7 @@ async def test_an_earlier_list_does_not_undo_an_enrollment_but_a_later_one_does(
     assert trio.current_time() < 5
 
 
-async def test_an_enrollment_omits_unused_fields_which_an_older_agent_would_reject(nursery):
+async def test_an_enrollment_omits_unused_fields_which_the_previous_agent_might_reject(nursery):
     bodies = []
 
     def respond(request):
@@ -88,7 +88,7 @@ async def test_an_enrollment_omits_unused_fields_which_an_older_agent_would_reje
     assert bodies == [{"Service": "api", "Kind": "unit", "Ports": [80]}]
 
 
-@pytest.mark.parametrize("agent", ["current", "older", "denies one"])
+@pytest.mark.parametrize("agent", ["current", "rejects all", "denies one"])
 async def test_known_units_restart_in_one_batch_and_its_failures_are_repeated_singly(autojump_clock, nursery, agent):
     statuses = {f"api{n}": API | {"ID": f"api{n}", "Serving": True, "Hosts": {}} for n in range(20)}
     requests, errors = [], []
@@ -102,7 +102,7 @@ async def test_known_units_restart_in_one_batch_and_its_failures_are_repeated_si
         if name != "batch":
             return httpx.Response(403, text="denied") if name == denied else httpx.Response(200, json=statuses[name])
         accepted = {name: statuses[name] for name in json.loads(request.content)["Workloads"] if name != denied}
-        return httpx.Response(404) if agent == "older" else httpx.Response(200, json={"Workloads": accepted})
+        return httpx.Response(400) if agent == "rejects all" else httpx.Response(200, json={"Workloads": accepted})
 
     async def start(name):
         try:
@@ -122,28 +122,9 @@ async def test_known_units_restart_in_one_batch_and_its_failures_are_repeated_si
     async with trio.open_nursery() as starts:
         for name in statuses:
             starts.start_soon(start, name)
-    singles = {"current": [], "older": [*statuses], "denies one": ["api7"]}[agent]
+    singles = {"current": [], "rejects all": [*statuses], "denies one": ["api7"]}[agent]
     assert sorted(requests) == sorted(["batch", *singles])
     assert errors == ["denied"] * (agent == "denies one")
-
-
-async def test_a_crashed_unit_starts_again_while_the_agent_awaits_its_upgrade(nursery):
-    accepted = []
-
-    def respond(request):
-        body = json.loads(request.content)
-        for field in body.keys() - {"Service", "Kind", "Run"}:
-            return httpx.Response(400, text=f'Request decode failed: json: unknown field "{field}"')
-        accepted.append(body)
-        return httpx.Response(200, json=API | {"Serving": True, "Hosts": {}})
-
-    http = httpx.AsyncClient(base_url="http://agent", transport=httpx.MockTransport(respond))
-    link = AgentLink(AgentClient(http), nursery)
-    crash = {"result": "signal", "exit_status": 9, "restarts": 1, "started_at": 1.8e9}
-    await link.enroll("api", WorkloadSpec(service="api", kind="unit", run="2", **crash))
-    assert accepted == [{"Service": "api", "Kind": "unit", "Run": "2"}]
-    with pytest.raises(Refused, match="CheckFailures"):  # a setting is never dropped
-        await link.enroll("api", WorkloadSpec(service="api", kind="unit", check_failures=3, **crash))
 
 
 async def test_units_that_have_stopped_at_different_times_ask_about_successors_together(autojump_clock, nursery):

@@ -11,7 +11,6 @@ from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, closing
 
 import pytest
-from msgspec.structs import replace
 
 from agent.integrations.workloads.container import Container, Record, start_time
 from agent.integrations.workloads.engine import Details, decode
@@ -84,8 +83,7 @@ def test_published_tcp_ports_are_closed_unless_a_label_opens_them(container):
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create a network namespace")
-@pytest.mark.parametrize(("is_earlier", "while_unused"), [(True, ""), (False, "80")])
-def test_an_earlier_service_keeps_the_calls_to_an_exposed_port_until_that_listens(container, is_earlier, while_unused):
+def test_an_exposed_port_is_another_port_whether_or_not_it_listens(container):
     def other_ports():
         assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0  # only this thread
         with open("/proc/thread-self/ns/net") as namespace:
@@ -96,10 +94,10 @@ def test_an_earlier_service_keeps_the_calls_to_an_exposed_port_until_that_listen
             container.scan()
         return unused, container.spec().other_ports
 
-    container.record.labels, container.record.is_earlier_service = Labels(service="web", ports=(8080,)), is_earlier
+    container.record.labels = Labels(service="web", ports=(8080,))
     container.update(details(Config={"ExposedPorts": {"80/tcp": {}}}))
     with ThreadPoolExecutor(1) as thread:
-        assert thread.submit(other_ports).result() == (while_unused, "80")
+        assert thread.submit(other_ports).result() == ("80", "80")
 
 
 @pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create a network namespace")
@@ -177,9 +175,8 @@ def test_only_a_failed_start_of_a_restarting_container_is_repeated(runtime, poli
     assert found.should_run == should_run
 
 
-@pytest.mark.parametrize("closes_udp", [False, True])
-def test_a_container_of_an_earlier_release_keeps_its_udp_ports_until_its_next_start(container, closes_udp):
-    with closing(Container(replace(container.record, closes_udp=closes_udp))) as adopted:
-        adopted.update(details(HostConfig={"PortBindings": {"7/udp": []}}))
-        (warning,) = adopted.udp_warnings()
-        assert ("udp reject" in adopted.rules, "next start" in warning) == (closes_udp, not closes_udp)
+def test_a_published_udp_port_is_closed_and_reported(container):
+    container.update(details(HostConfig={"PortBindings": {"7/udp": []}}))
+    (warning,) = container.udp_warnings()
+    assert "udp reject" in container.rules
+    assert "receives only replies at 7/udp" in warning

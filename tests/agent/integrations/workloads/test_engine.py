@@ -97,15 +97,14 @@ async def test_no_file_is_created_in_a_folder_that_the_engine_may_be_removing(tm
     assert set((tmp_path / "cache").iterdir()) == before
 
 
-async def test_only_an_enrolled_container_keeps_its_labels_without_its_image(tmp_path):
+async def test_only_a_container_with_stored_labels_starts_without_its_image(tmp_path):
     create(tmp_path, "web", image="gone", Labels=CACHE)
     async with serving(tmp_path, {}) as engine:
         details = await engine.describe(WEB, tmp_path / "web/hosts")
         with pytest.raises(NotFound, match="--force-recreate"):
             await engine.labels(details, tmp_path / "web")
-        for _ in range(2):
-            assert "--force-recreate" in (await engine.label_warnings(details, tmp_path / "web"))[0]
-            assert (await engine.labels(details, tmp_path / "web")).service == "cache"
+        (tmp_path / "web/mesh-image-labels.json").write_text("{}")
+        assert (await engine.labels(details, tmp_path / "web")).service == "cache"
 
 
 async def test_a_silent_engine_delays_only_one_start_and_stored_labels_still_count(autojump_clock, tmp_path):

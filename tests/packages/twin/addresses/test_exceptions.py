@@ -10,7 +10,7 @@ import pytest
 from mesh.model.host_workloads import UNIT_ADDRESS
 from tests.packages.machines import COMPOSE_ROOT, machines
 from tests.packages.twin.deployment import IMAGE, released_deb
-from tests.packages.workload_hosts import INSTALL, write, write_unit
+from tests.packages.workload_hosts import INSTALL_STOPPED, write, write_unit
 
 pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
 
@@ -50,13 +50,14 @@ def host():
         start_unit(only, "earlier", 7000, "0.0.0.0")
         for name in ("running", "stopped"):
             start_container(only, name)
-        only.require(f"docker kill stopped && mesh service add earlier -unit earlier -port 7000 && {INSTALL}")
+        only.require("docker kill stopped && mesh service add earlier -unit earlier -port 7000")
+        only.require(INSTALL_STOPPED)
         yield only
 
 
 def test_an_earlier_unit_keeps_local_callers_until_a_flag_changes_that(host):
     add = "mesh service add earlier -unit earlier -port 7000"
-    wait_for_report(host, f"warning.*earlier.service: all its callers appear as {LOCAL}.*-source-ip=caller")
+    wait_for_report(host, f"hint.*earlier.service: all its callers appear as {LOCAL}.*-source-ip=caller")
     for flag, address in (
         ("", LOCAL),
         ("-source-ip=caller", host.address),

@@ -12,13 +12,14 @@ from contextlib import ExitStack, contextmanager
 
 import msgspec
 
+from mesh.agent_levels import PREVIOUS
 from tests.packages.twin.comparison import Call
 from tests.packages.twin.deployment import REPAIR_S
 from tests.packages.twin.restarts.services import CADDY_PORT, CALLERS, OLD_CLIENT, PROGRAMS, Services
 from tests.packages.twin.stack import CLIENT, MESH
 from tests.support.agents.processes import wait_until
 
-CADDY, OLD = "Caddy", "0.6.0"
+CADDY, OLD = "Caddy", PREVIOUS.name
 Probe = tuple[str, str]
 _GOOD_CALLS = 5
 

@@ -1,4 +1,7 @@
-"""Four hosts whose services take 5 s to start. The server runs none, so it can be off, and OLD_CLIENT has 0.6.0."""
+"""Four hosts whose services take 5 s to start. The server runs none, so it can be off.
+
+OLD_CLIENT has the previous release.
+"""
 
 import shutil
 import subprocess

@@ -17,6 +17,7 @@ from tests.packages.twin.restarts.callers import CADDY, OLD, calling, parse, pro
 from tests.packages.twin.restarts.services import CALLERS, IDLE, OLD_CLIENT, REDEPLOYED, STATE, USUAL_START, Services
 from tests.packages.twin.stack import CLIENT, HOSTS, MESH, PLAIN, SIDES
 from tests.packages.twin.table import RESULTS, Counts, Row, check
+from tests.packages.workload_hosts import PREVIOUS_RELEASE
 from tests.support.agents.processes import wait_until
 from tests.support.host.sizes import sized
 
@@ -36,7 +37,7 @@ def services(shared_deployment):
     with machines((*HOSTS, OLD_CLIENT), Path(os.environ["MESH_PACKAGES"]), COMPOSE_ROOT) as hosts:
         deployed = Services(hosts, [])
         try:
-            deployed.set_up(released_deb("fd6d0e17"))
+            deployed.set_up(released_deb(PREVIOUS_RELEASE))
             yield deployed
         finally:
             deployed.save_logs(RESULTS / "restarts")
@@ -105,7 +106,7 @@ def test_a_redeployment_fails_no_new_call(services, report, request, has_server,
         assert failed(plain) >= ROUNDS, f"{name} was not restarted"
         timed_rows.append(failures(f"{name}: failed", plain, calls[MESH, name]))
         if name in remote:
-            timed_rows.append(failures(f"{name}: failed, {OLD}", plain, calls[OLD, name], allowed=failed(plain)))
+            timed_rows.append(failures(f"{name}: failed, {OLD}", plain, calls[OLD, name]))
         timed_rows.append(delay(f"{name}: command", medians, COMMAND_LATER_S_MAX))
     check(report, rows + timed_rows * is_timed)
 
