@@ -51,6 +51,7 @@ from agent.interfaces.dns.resolver import Resolver
 from agent.interfaces.dns.server import DnsServer
 from agent.interfaces.dns.setup import dns_resolver, dns_servers
 from agent.interfaces.ui.pages import Pages
+from agent.migrations.data_dir import migrate_data_dir
 from agent.system.compile_advice import GAIN, compile_advice
 from agent.system.error_isolation import keep_running
 from agent.system.file_changes import follow_files
@@ -117,6 +118,7 @@ async def run_agent(
             prepare_data_dir(config)
             with hold_spares(AGENT_SPARES), locked_data_dir(config.data_dir), pid_file(config.pid_file):
                 own_id = node_id(config, runtime.new_uuid)
+                migrate_data_dir(config, own_id)
                 return await _run_with_restarts(config, runtime, output, own_id, load_again, signals)
         except* ConfigError as group:
             reasons.append(_first_exception(group))

@@ -1,6 +1,6 @@
 """The agent's gRPC ports, plaintext and TLS. The first connection loads the xDS server, which most agents never need.
 
-A port that cannot be opened does not stop the agent, because earlier releases accepted these keys without listening.
+A port that cannot be opened does not stop the agent, because only Envoys need it.
 """
 
 import errno

@@ -23,7 +23,7 @@ from agent.cluster.state.intention_default import IntentionDefault
 from agent.cluster.state.last_known import FILE as RESULTS_FILE
 from agent.cluster.state.open_requests import OpenRequests
 from agent.cluster.state.stored_inputs import FILE as RECORDS_FILE
-from agent.cluster.state.stored_inputs import StoredInputs
+from agent.cluster.state.stored_inputs import StoredInputs, journal_owner
 from agent.common.config import AgentConfig
 from agent.common.definitions import configured_checks, configured_services
 from agent.host.checks.runner import CheckRunner
@@ -55,8 +55,6 @@ from agent.host.sidecars.upstream_ports import follow_upstream_ports
 from agent.host.workers.edges import EdgePolls, EdgeReporter, TrafficMemory
 from agent.host.workers.external_traffic import ExternalTraffic
 from agent.host.workers.failed_hosts import FailedHosts
-from agent.host.workers.former_configs import FOLDER as FORMER_FOLDER
-from agent.host.workers.former_configs import FormerConfigs
 from agent.host.workers.groups import HostWorkers, WorkersWithTraffic
 from agent.host.workers.pairs import PairReporter
 from agent.host.workers.place import Worker
@@ -80,13 +78,10 @@ from mesh.gateways.key_access import require_file_key
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined
 from mesh.model.authors import Author, Grant
 from mesh.model.catalog import GATEWAY_KINDS, SIDECAR_KIND, Node, Service
-from mesh.model.owners import socket_namespace
 from mesh.names import fold
-from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import ProxySync, SyncState, with_roots
 from mesh.proxyconfig.endpoints import locality_of
 from mesh.resources.names import meta_namespace
-from mesh.wire import encode
 
 _LOG = logging.getLogger("mesh.agent")
 
@@ -280,10 +275,10 @@ class Host:
         """Create the parts with which the host runs its services without a server."""
         node, token, folder = self.node, self._host_token, None if self._config.dev_mode else self.data_dir
         index = self._rule_index = RuleIndex(self.data_dir and self.data_dir / "rule-index")
-        owner = encode((node.node_id, node.node, node.datacenter))
+        owner = journal_owner(node.node_id, node.node, node.datacenter)
         journal = None if folder is None else Journal(folder / RECORDS_FILE, owner)
         self.stored: StoredInputs = StoredInputs(
-            self.contact, journal, may_write=lambda: index.is_from_this_release, after_write=index.sync
+            self.contact, journal, may_write=lambda: index.is_stored, after_write=index.sync
         )
         self.records: ServiceRecords = ServiceRecords(
             self.stored, time.unix_time_s, lambda: token.secret if token else ""
@@ -300,16 +295,6 @@ class Host:
             token.contact = self.contact
             token.replacements.add(self.records.changes.tell)
             self.records.changes.add(lambda: token.set_offline_names(self.records.owned_names()))
-        self._former_configs: FormerConfigs | None = None
-        if folder is not None and (folder / FORMER_FOLDER).exists():
-            self._former_configs = FormerConfigs(
-                folder=folder / FORMER_FOLDER,
-                node_id=node.node_id,
-                host=_host_inputs(self._config),
-                contact=self.contact,
-                unix_time_s=time.unix_time_s,
-                is_registered=self._is_for_workers,
-            )
 
     async def _withdraw(self, names: Set[str]) -> None:
         self.records.withdraw(names)
@@ -398,7 +383,6 @@ class Host:
             scoped=not self._config.server,  # only a subscription stream delivers changes to several scopes together
             external=self.external,
             rule_index=self._rule_index,
-            servers=self._servers,
             wait_for_callers=self.propagation.wait_for_callers,
             addresses_file=self.data_dir and self.data_dir / "name-addresses",
             stored=self.stored,
@@ -449,20 +433,7 @@ class Host:
             clock_ahead_s=lambda: time.ahead_s,
             broker=self._broker,
             before_drain=self._keep_traffic,
-            former=self._former_configs if self._rule_index.is_from_0_5_or_0_6 else None,
         )
-
-    def _is_for_workers(self, config: SidecarConfig) -> bool:
-        """Return whether the proxy of a stored configuration is still registered, may listen, and is not an Envoy."""
-        service = self.state.service(config.proxy_id)
-        if service is None or self.owners.is_external(config.proxy_id):
-            return False
-        if service.kind != SIDECAR_KIND or service.proxy is None:
-            return service.kind in GATEWAY_KINDS and bool(config.gateway)
-        if self._boot_gate.holds(service.proxy):
-            return False
-        name = service.proxy.destination_service_name
-        return (fold(name), socket_namespace(service)) == (fold(config.service), config.network_namespace)
 
     def _make_leaves(self, backend: Datacenter, data_dir: Path | None, time: ClusterTime) -> LeafManager:
         return LeafManager(
@@ -521,11 +492,9 @@ class Host:
             raise ConfigError(f"cannot set up this agent's proxies: {error}") from error
 
     async def _load_records(self) -> None:
-        if self._former_configs is not None and not self._rule_index.is_from_0_5_or_0_6:
-            await trio.to_thread.run_sync(self._former_configs.discard)
-        doubt = "an earlier release has run since it was written, or the file rule-index is missing or damaged"
+        doubt = "" if self._rule_index.is_stored else "the file rule-index is missing or damaged"
         try:
-            await self.stored.load(doubt="" if self._rule_index.is_from_this_release else doubt)
+            await self.stored.load(doubt=doubt)
             await self.registrants.load()
             await self.denials.load()
         except OSError as error:

@@ -232,7 +232,7 @@ async def forward_errors(process: Process, send: Callable[[InternalErrors], Awai
     while True:
         changed = _records().changed
         if errors := recent_errors(process):
-            with trio.move_on_after(longest_s), suppress(MeshError):  # the agent is down, or is an older one
+            with trio.move_on_after(longest_s), suppress(MeshError):  # the agent is down
                 await send(InternalErrors(errors=errors))
             await trio.sleep(shortest_s)
         with trio.move_on_after(longest_s if errors else math.inf):

@@ -71,7 +71,7 @@ def request_reload(pid: int) -> str:
         except OSError:
             response = b""
     if not response:
-        raise Unreachable(f"process {pid} did not respond: it is not a running agent of release 0.4 or later")
+        raise Unreachable(f"process {pid} did not respond: it is not a running agent")
     if not response.startswith(_RELOADED):
         raise Refused(f"the configuration was not reloaded: {response.decode(errors='replace')}")
     return response.removeprefix(_RELOADED).decode(errors="replace")

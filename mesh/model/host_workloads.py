@@ -99,7 +99,7 @@ class WorkloadSpec(
 ):
     """A workload to enroll."""
 
-    # Defaults are omitted, because an upgrade restarts root's process first, and the older agent rejects new fields.
+    # Defaults are omitted, because an upgrade restarts root's process first, and a PREVIOUS agent rejects new fields.
     service: _Service
     kind: _Kind
     name: _Name = ""
@@ -134,7 +134,7 @@ class WorkloadSpec(
     is_opening_ports: bool = False
     hints: _Hints = {}
     registers_port: bool = False
-    joins_registration: bool = False
+    joins_registration: bool = False  # true for every unit, except from a root process of PREVIOUS
     port_access: Literal["", "closed", "open", "leaving"] = ""
     captured_digest: int | None = None
     listening_ports: _Ports = ()
@@ -144,12 +144,6 @@ class WorkloadSpec(
     restarts: Annotated[int, Meta(ge=0, le=2**32)] = 0
     own_hosts: Annotated[dict[_HostsField, _OwnAddresses], Meta(max_length=OWN_NAMES_MAX)] = {}
     started_at: Annotated[float, Meta(ge=0)] = 0.0
-
-    def without_new_reports(self) -> "WorkloadSpec":
-        """Return it without the fields that 0.8.0 rejects, and on which no rule or setting depends."""
-        return msgspec.structs.replace(
-            self, listening_ports=(), result="", exit_status=0, restarts=0, own_hosts={}, started_at=0.0
-        )
 
     @property
     def labels(self) -> dict[str, str]:

@@ -47,7 +47,7 @@ OUT_OF_SERVICE: Final[tuple[Rank, ...]] = ("terminating", "stopping", "unready",
 SILENT_AT_PEER: Final = "The agent does not respond, so the instance gets calls only while no other is healthy"
 # The end of the output of a sidecar's alias check, if its application fails only a TCP check of its own port.
 PORT_CLOSED: Final = " (only the check of its port fails)"
-# The same, if only Mesh's own judgement is against it. Agents of 0.6.0 know this mark, so the next two end with it.
+# The same, if only Mesh's own judgement is against it. The next two end with this mark.
 STARTING: Final = " (it gets calls only while no other instance is healthy)"
 NOT_PASSED_YET: Final = f"Its own health check has not passed yet{STARTING}"
 STOPPING: Final = f"It is stopping or restarting{STARTING}"

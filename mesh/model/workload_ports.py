@@ -1,7 +1,7 @@
 """The ports that a sidecar serves for its workload rather than for its service.
 
 Callers reach them only at the instance's own address, so they take no part in load balancing or routes. In the mTLS
-handshake such a port is named by its number. An older sidecar confirms no such name, and its caller closes the
+handshake such a port is named by its number. If the sidecar does not confirm that name, its caller closes the
 connection. The exception is a Compose container that declares no port: see `mesh.proxyconfig.undeclared_ports`.
 """
 
@@ -115,7 +115,7 @@ def declares_no_port(sidecar: Service) -> bool:
 
 
 def listening_ports(sidecar: Service) -> tuple[int, ...]:
-    """Return the ports on which such a container listens, or has last listened. An older agent reports none."""
+    """Return the ports on which such a container listens, or has last listened."""
     listed = sidecar.meta.get(LISTENING_PORTS_KEY)
     if not listed or not declares_no_port(sidecar):
         return ()

@@ -32,7 +32,7 @@ from mesh.workloads.lifecycle.instances import CallerView, HostInstances, Instan
 from mesh.workloads.lifecycle.registrations import Link, description_of, own_registration
 
 SERVICES = "api", "shop"
-SETTINGS = ProxySettings({ProxySettings.keep_container_maintenance.key: True})
+SETTINGS = ProxySettings({})
 
 
 def version_of(service):

@@ -51,7 +51,7 @@ class World:
         self.wanted, self.unsent, self.awaited = {}, {}, {}  # root's process, by workload ID
         self.tasks, self.reports, self.stopped, self.shown = [], {}, set(), {}
         self.seen, self.history, self.last_message, self.is_faulty = set(), History(), "", True
-        self.reports_starts = rng.random() < 0.8  # 0.8.0 does not
+        self.reports_starts = rng.random() < 0.8  # `started_at` is optional
 
     def rejects(self, write):
         """Deny some of root's updates, which it then repeats."""
@@ -548,7 +548,7 @@ def test_an_automatic_ports_killed_run_is_unlisted_unless_its_port_is_in_use(is_
     assert listed == ({"next"} if user_of_former_port == "nobody" else {"killed", "next"})
 
 
-def test_a_crash_that_an_older_root_process_never_reports_leaves_no_instance():
+def test_an_unreported_crash_without_start_times_leaves_no_instance():
     world = shop_world()
     world.reports_starts = False
     world.become_ready("shop-1")

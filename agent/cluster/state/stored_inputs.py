@@ -37,6 +37,11 @@ RETRY_S: Final = 5.0
 UNFOLLOWED_S: Final = 30.0  # with a leader, after which all components follow what they need
 
 
+def journal_owner(node_id: str, node_name: str, datacenter: str) -> bytes:
+    """Return the `Journal` owner of a host's files, which makes them invalid for another node."""
+    return encode((node_id, node_name, datacenter))
+
+
 class StoredInputs:
     """The inputs of a host. Without a `journal`, they are kept only in memory.
 

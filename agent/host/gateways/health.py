@@ -111,7 +111,8 @@ def _describe_listeners(members: Iterable[Member]) -> Iterator[str]:
 def without_token(report: Report, *, is_own: bool) -> Report:
     """Add to a report that the gateway's ACL token no longer exists.
 
-    Without a token of its own (`is_own`), the gateway may predate them, and an upgrade must not take it out of service.
+    A gateway without a token of its own (`is_own`) only gets a warning: the end of an operator's token must not take it
+    out of service.
     """
     token = "the gateway's ACL token" if is_own else "the ACL token that registered the gateway"
     problem = (

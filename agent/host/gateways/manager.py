@@ -140,7 +140,6 @@ class GatewayManager:
             host.leaves.subscribe_roots(lambda _roots: self._on_change(*self._instances)),
             host.credentials.subscribe(lambda _proxy_ids: self._on_change(*self._instances)),
             *([host.tokens.changes.add(lambda: self._on_change(*self._instances))] if host.tokens else ()),
-            host.servers.upgrade_changes.add(lambda: self._on_change(*self._instances)),
             host.stored.contact.changes.add(lambda: self._on_change(*self._instances)),
             host.intention_default.subscribe(lambda: self._on_change(*self._instances)),
             host.key_sets.subscribe(lambda _source: self._on_change(*self._instances)),

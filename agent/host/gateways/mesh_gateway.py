@@ -31,9 +31,7 @@ _SERVICES = ListVirtualIps()  # without addresses, it changes only when a servic
 _NODES = ListNodes()
 _INTENTIONS = ListIntentions()
 _OWNERS = ListAcl("owner")
-_UNAUTHORIZED = (
-    "no calls are sent to this gateway: register it with a token that has mesh:write, after all servers are upgraded"
-)
+_UNAUTHORIZED = "no calls are sent to this gateway: register it with a token that has mesh:write"
 
 
 class MeshGatewaySource(GatewaySource):

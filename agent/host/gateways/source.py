@@ -31,7 +31,6 @@ from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.host.sidecars.scopes import sidecar_scopes
 from agent.host.sidecars.tracing import Tracing
 from agent.host.workers.groups import HostWorkers
-from mesh.agent_levels import LEVEL_0_4
 from mesh.effective.config import EffectiveConfig
 from mesh.gateways.acme.challenges import Responses, challenges_of, served_challenges
 from mesh.gateways.compiler import GatewayCompiler
@@ -269,7 +268,6 @@ class EdgeSource(GatewaySource):
             registered=lambda name: cluster.value(ListServiceHealth(name), ()),
             named_leaf=named_leaf,
             intentions=cluster.value(ListIntentions(), ()) if needs.has_mesh_callers else (),
-            has_older_agents=self._host.servers.oldest_level < LEVEL_0_4,
         )
         former = served.get(service.service_id)
         result = await _compute(config, partial(self._renderer.render, inputs, former))

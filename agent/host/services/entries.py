@@ -86,7 +86,7 @@ class CheckEntry(msgspec.Struct, frozen=True):
 def is_reserved(service: Service) -> bool:
     """Return True if a service's name or ID is the one reserved for the servers' own service.
 
-    Such a registration can exist only if an earlier release stored it.
+    The API rejects such a registration, but a stored file may have one.
     """
     return is_server_service(service.service) or is_server_service(service.service_id)
 
@@ -94,8 +94,8 @@ def is_reserved(service: Service) -> bool:
 def service_tenant(entry: ServiceEntry) -> Tenant:
     """Return the service as a `Tenant`: its registration together with the permissions of the registering token.
 
-    Earlier releases did not store the token's permissions. A service that they stored gets no host-level permissions if
-    it was registered with a token, and all permissions if it was registered without one.
+    A service without stored permissions gets no host-level permissions if it was registered with a token, and all
+    permissions if it was registered without one.
     """
     stored = entry.stored
     grant = stored.grant or (Grant() if stored.token else UNLIMITED)
@@ -109,7 +109,7 @@ def check_tenant(entry: CheckEntry, service: Tenant | None) -> Tenant | None:
     """
     if entry.with_service or service is None:
         return None
-    if entry.grant is None:  # stored by an earlier release, without its token
+    if entry.grant is None:  # its token's permissions are unknown
         return replace(service, checks=(entry.definition,), rights=None, is_check=True)
     return Tenant(service.service, (entry.definition,), entry.grant, is_check=True)
 

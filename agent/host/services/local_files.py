@@ -40,8 +40,8 @@ class StoredService(msgspec.Struct, frozen=True):
     checks: tuple[CheckDefinition, ...] = ()
     sidecar_of: str = ""  # for a sidecar, the ID of its parent service
     token: str = ""  # secret of the registering token
-    grant: Grant | None = None  # None: stored by a release before 0.3
-    runs_mesh_gateways: bool = False  # False: stored by a release that ran none
+    grant: Grant | None = None  # that token's permissions, if they are known
+    runs_mesh_gateways: bool = True  # only for PREVIOUS, which does not run a mesh gateway whose file lacks this
     registrant: str = ""  # if `token` is a gateway's own: the hex digest of the registering token's secret
     label_author: Author | None = None  # see `ServiceDefinition`
     registered_at_s: float = 0.0  # the Unix time, by which a unit finds its latest registration
@@ -54,7 +54,7 @@ class StoredCheck(msgspec.Struct, frozen=True):
     """The content of a file in `checks/`: a check that was registered on its own, not as part of a service."""
 
     definition: CheckDefinition
-    grant: Grant | None = None  # None: stored by a release before 0.3
+    grant: Grant | None = None  # the permissions of the registering token, if they are known
 
 
 class StoredResult(msgspec.Struct, frozen=True):

@@ -28,7 +28,6 @@ from agent.host.services.entries import (
 from agent.host.services.entries import Source as Source
 from agent.host.services.local_files import FileChange, LocalFiles, StoredCheck, StoredResult, StoredService
 from agent.host.services.redirected_ports import RedirectedPorts, is_claimed
-from agent.host.services.stored_upgrade import migrate
 from agent.host.services.unit_entries import check_aside, part_aside, yields_id
 from agent.system.net.addresses import LOOPBACK, join_address
 from agent.system.net.listening import is_local
@@ -476,9 +475,7 @@ class LocalState:
             for check_key, check in rows.items():
                 self._reject_foreign_check(check_key, part.service)
                 checks[check_key] = self._check_entry(check, part.service, source, with_service=True)
-            stored = StoredService(
-                part.service, (*kept, *part.checks), sidecar_of, token, runs_mesh_gateways=True, registrant=registrant
-            )
+            stored = StoredService(part.service, (*kept, *part.checks), sidecar_of, token, registrant=registrant)
             stored = replace(stored, label_author=part.label_author, registered_at_s=arrived_at_s)
             services[key] = ServiceEntry(stored, source)
         if len(self._services) + sum(key not in self._services for key in services) > SERVICES_MAX:
@@ -793,7 +790,6 @@ class LocalState:
     async def restore(self) -> None:
         """Load the stored registrations, logging and skipping invalid files. Raises StorageFailed."""
         services, checks, results = await self._files.read()
-        await self._files.apply(migrate(self._files, services, checks))
         self._stored_ports = await self._files.read_sidecar_ports()
         self._sidecar_ports.reserve(self._stored_ports)
         await self._redirected_ports.restore()

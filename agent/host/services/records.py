@@ -37,10 +37,10 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     """`sidecar` is the registration of the latest workload. `token` enrolled it, and is empty for the host's own."""
 
     sidecar: Service
-    ports: tuple[int, ...]  # those of `instances`, which 0.7.0 neither reads nor writes
     used_at_s: float
     token: str = ""
     instances: tuple[InstanceRecord, ...] = ()
+    ports: tuple[int, ...] = ()  # only for PREVIOUS, which requires the field
 
     def __repr__(self) -> str:
         return f"ServiceRecord({self.sidecar.service!r})"
@@ -53,15 +53,10 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
 _RECORDS: Final[Codec[ServiceRecord | None]] = Codec(ServiceRecord)
 
 
-def _instance_behind(sidecar: Service) -> InstanceRecord:
+def instance_behind(sidecar: Service) -> InstanceRecord:
     name = sidecar.meta.get(NAME_KEY) or sidecar.service_id.removesuffix(SIDECAR_SUFFIX)
     takes_calls = bool(sidecar.proxy and sidecar.proxy.local_service_port)
     return InstanceRecord(name=name, port=sidecar.port, labels=sidecar.meta, takes_calls=takes_calls)
-
-
-def _instances_of_0_7(record: ServiceRecord) -> list[InstanceRecord]:
-    latest = _instance_behind(record.sidecar)
-    return [latest if port == latest.port else InstanceRecord(port=port) for port in record.ports]
 
 
 class ServiceRecords:
@@ -84,7 +79,7 @@ class ServiceRecords:
         records = (self._stored.get(key, _RECORDS, None) for key in self._stored if key.startswith(_PREFIX))
         self.by_name = {service_behind(record.sidecar): record for record in records if record is not None}
         for name, record in self.by_name.items():
-            self.instances.load(name, record.instances or _instances_of_0_7(record))
+            self.instances.load(name, record.instances)
         self.changes.tell()
 
     def token_for(self, service: str) -> str:
@@ -101,7 +96,7 @@ class ServiceRecords:
     def note_port(self, sidecar: Service) -> None:
         """Give the instance behind a registered sidecar that port."""
         workload_id = sidecar.service_id.removesuffix(SIDECAR_SUFFIX)
-        self.instances.receive_registration(workload_id, service_behind(sidecar), _instance_behind(sidecar))
+        self.instances.receive_registration(workload_id, service_behind(sidecar), instance_behind(sidecar))
 
     def attach(self, sidecar: Service, token: str) -> None:
         """Create or update the record of a workload's sidecar."""
@@ -111,7 +106,7 @@ class ServiceRecords:
             self._removed.pop(name, None)
         self.note_port(sidecar)
         if record is None or (record.sidecar, record.token) != (sidecar, token):
-            record = ServiceRecord(sidecar=sidecar, ports=(), used_at_s=self._unix_time_s(), token=token)
+            record = ServiceRecord(sidecar=sidecar, used_at_s=self._unix_time_s(), token=token)
         self._put(name, record)
 
     def detach(self, proxy_id: str) -> None:
@@ -161,10 +156,7 @@ class ServiceRecords:
             self._delete(name)
 
     def _put(self, name: str, record: ServiceRecord) -> None:
-        instances = self.instances.records(name)
-        record = replace(
-            record, instances=instances, ports=tuple(instance.port for instance in instances if instance.port)
-        )
+        record = replace(record, instances=self.instances.records(name))
         if record != self.by_name.get(name):
             self.by_name[name] = record
             self._stored.put(_PREFIX + name.encode(), record, "setting")

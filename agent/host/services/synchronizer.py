@@ -20,7 +20,6 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.common.rpc.calls import NodeDigestCall
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.host.services.entries import is_reserved
 from agent.host.services.local_state import LocalState
 from agent.system.backoff import backoff_s, denial_backoff_s
@@ -332,12 +331,7 @@ class Synchronizer:
         """Return whether a server confirms that the catalog is as it was last read."""
         if self._ask_digest is None or not self._read_digest or self.rival_address:
             return False
-        try:
-            return await self._ask_digest(NodeDigestCall(node=node)) == self._read_digest and not self._must_read
-        except MeshError as error:
-            if is_unknown_to_server(error):
-                return False
-            raise
+        return await self._ask_digest(NodeDigestCall(node=node)) == self._read_digest and not self._must_read
 
     def _take_over(self, known: "_CatalogCache") -> None:
         """Start a full sync: queue every service for comparison with `known`, this node's entries in the catalog.
@@ -454,7 +448,7 @@ class Synchronizer:
             service = with_authorization(service, authorized=False)  # the next change or full sync tries again
             command = replace(command, service=service)
         try:
-            result = await self._apply_in_known_format(command, service)
+            result = await self._apply_as_owner(command, service)
         except (PermissionDenied, TooNew, UnknownToken) as error:
             if service is not None and not isinstance(error, TooNew):
                 self._record_denial(service, str(error))  # its checks were not written either
@@ -496,23 +490,6 @@ class Synchronizer:
         retry_at = self._runtime.now() + denial_backoff_s(denials, rng=self._rng, first_s=DENIED_RETRY_S)
         self._denied[key] = _Denial(reason, retry_at, denials)
         self.denials.tell(key)
-
-    async def _apply_in_known_format(self, command: Command, service: Service | None) -> CommandResult:
-        """Send a catalog write, without a sidecar's named ports or a gateway's report while a server is too old.
-
-        The default port and the check's output remain. The first full sync after the servers' upgrade adds the rest.
-        """
-        try:
-            return await self._apply_as_owner(command, service)
-        except TooNew:
-            if isinstance(command, Register) and any(check.gateway is not None for check in command.checks):
-                checks = tuple(replace(check, gateway=None) for check in command.checks)
-                return await self._apply_in_known_format(replace(command, checks=checks), service)
-            if service is None or service.proxy is None or not service.proxy.local_service_ports:
-                raise
-            assert isinstance(command, Register)
-            service = replace(service, proxy=replace(service.proxy, local_service_ports=()))
-            return await self._apply_as_owner(replace(command, service=service), service)
 
     async def _apply_as_owner(self, command: Command, service: Service | None) -> CommandResult:
         """Send a catalog write to the servers as this agent, and return the result.

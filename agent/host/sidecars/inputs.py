@@ -1,8 +1,7 @@
 """The cluster state that this host's sidecars depend on. Each query has one watch, while any sidecar needs it.
 
 Config entries are watched by scope. The changes of all scopes are applied together, and after an outage only once every
-scope is current. That needs a subscription stream, so servers watch all entries by kind for their own sidecars. So does
-a client while a server is too old.
+scope is current. That needs a subscription stream, so servers watch all entries by kind for their own sidecars.
 
 All results are stored, and stand in for missing ones while the host is cut off from the servers. The host's own
 sidecars are always taken from its local state.
@@ -21,17 +20,14 @@ from msgspec.structs import replace
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
 from agent.cluster.state.stored_inputs import StoredInputs
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.host.sidecars.chains import Chains, Outdated
 from agent.host.sidecars.local_instances import LocalInstances
 from agent.host.sidecars.registrations import Replaced
 from agent.host.sidecars.remote_reads import REMOTE_CLUSTERS, REMOTE_QUERIES, RemoteRead, awaits_import, with_result
 from agent.host.sidecars.rule_index import RuleIndex
-from agent.host.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, merge_entries, supports_scopes
+from agent.host.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, merge_entries
 from agent.host.sidecars.stored_results import Rows, StoredResults
-from agent.system.backoff import with_jitter
 from agent.system.turn import Turn
-from mesh.errors import MeshError
 from mesh.model.catalog import TERMINATING_KIND, AddressedService, Service, ServiceAddresses, VirtualIp
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import RESOURCE, ConfigEntry
@@ -70,8 +66,6 @@ _IN_CHAINS: IndexedResult[object] = IndexedResult((), ReadMeta(1))
 
 MESH_SERVICES = ListVirtualIps(with_addresses=True)
 
-OLDER_SERVERS_POLL_S = 60.0  # how often servers without scopes are checked for an upgrade
-_PROBE_PAUSE_S = 1.0
 _MOVES_PAUSE_S = 0.5  # between batches of namespaces while many services are loading
 CONCURRENT_QUERIES_MAX = 64  # limit on polling tasks that wait for their first result
 
@@ -151,12 +145,10 @@ class ClusterInputs:
         self._own_namespaces: dict[str, str] = {}
         self._namespaces: dict[str, str] = {}  # the namespaces of watched services
         self._mesh_services: tuple[tuple[VirtualIp, ...], MeshServices] = (), MeshServices()
-        self._by_kind = not scoped  # all entries are followed, and the watches of scopes are idle
-        self._scoped = scoped
+        self._scoped = scoped  # otherwise all entries are followed by kind, and the watches of scopes are idle
         self._batch_moves = batch_moves
         self._moved: set[bytes] = set()  # queries for instances whose namespace is not in `chains` yet
         self._taken: list[tuple[ConfigEntry, ...]] = []  # the results that `chains` was built from
-        self._scope_unknown = trio.Event()
         self._results: dict[bytes, tuple[ConfigEntry, ...]] = {}  # the non-empty results of entry queries
         self._arrived: set[bytes] = set()  # entry queries whose first result is not in `chains` yet
         self._interrupted: set[bytes] = set()  # scopes whose query has failed, so that their result may be outdated
@@ -184,7 +176,7 @@ class ClusterInputs:
         """Start or stop following the config entries that all sidecars need."""
         if wanted != (_ENTRIES_USER in self._needs):
             self._has_entries = False
-            queries = ENTRIES_BY_KIND if self._by_kind else (MESH_WIDE_ENTRIES,)
+            queries = (MESH_WIDE_ENTRIES,) if self._scoped else ENTRIES_BY_KIND
             self.follow(_ENTRIES_USER, cast(tuple[ReadQuery[object], ...], queries) if wanted else ())
 
     def follow(self, proxy_id: str, queries: Iterable[ReadQuery[object]]) -> None:
@@ -368,8 +360,6 @@ class ClusterInputs:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._take_entries)
             nursery.start_soon(self._use_own_knowledge)
-            if self._scoped:
-                nursery.start_soon(self._adapt_to_servers)
             while True:
                 await self._has_changes.wait()
                 self._has_changes = trio.Event()
@@ -422,7 +412,7 @@ class ClusterInputs:
 
         def contact(*, reached: bool) -> None:
             if isinstance(watch.query, ListScopedEntries) and not scope.cancel_called:
-                answered()  # older servers never respond with a result, and other queries must not wait for one
+                answered()  # other queries must not wait for a scope that fails
                 if reached:
                     self._resume(key)
                 else:
@@ -434,7 +424,6 @@ class ClusterInputs:
                 has_result = watch.answer is not None
                 on_wait = answered if self._awaits_import(watch) else None  # other queries must not wait for an import
                 read = RemoteRead(self._backend, watch.query, self._rng, has_result=has_result, on_wait=on_wait)
-            read = partial(self._read_scope, read) if isinstance(watch.query, ListScopedEntries) else read
             read = partial(self._read_as_new, read) if isinstance(watch.query, _RULE_QUERIES) else read
             try:
                 with scope:
@@ -447,17 +436,6 @@ class ClusterInputs:
                 answered()
 
         nursery.start_soon(ask)
-
-    async def _read_scope(
-        self, read: Callable[[ReadOptions], Awaitable[IndexedResult[object]]], options: ReadOptions
-    ) -> IndexedResult[object]:
-        """Read a scope, and note if a server is too old for it. An outage must not make every agent probe for that."""
-        try:
-            return await read(options)
-        except MeshError as error:
-            if is_unknown_to_server(error):
-                self._scope_unknown.set()
-            raise
 
     async def _read_as_new(
         self, read: Callable[[ReadOptions], Awaitable[IndexedResult[object]]], options: ReadOptions
@@ -572,11 +550,11 @@ class ClusterInputs:
     # -- config entries
 
     def _is_idle(self, watch: _Watch) -> bool:
-        return self._by_kind and isinstance(watch.query, ListScopedEntries)
+        return not self._scoped and isinstance(watch.query, ListScopedEntries)
 
     def _is_in_chains(self, key: bytes) -> bool:
         """Return whether `chains` has the entries of the scope with this query key."""
-        return self._has_entries and (self._by_kind or (key in self._watches and key not in self._without_result))
+        return self._has_entries and (not self._scoped or (key in self._watches and key not in self._without_result))
 
     def _receive_entries(self, key: bytes, watch: _Watch, result: IndexedResult[object]) -> None:
         """Store a result for `_take_entries`. The results of one write must reach `chains` together."""
@@ -682,36 +660,6 @@ class ClusterInputs:
             [entry for entry in entries if entry.kind == RESOURCE],
             {**self._own_namespaces, **self._namespaces},
         )
-
-    async def _adapt_to_servers(self) -> None:
-        """Follow all entries by kind while the servers are too old for scopes, until cancelled."""
-        while True:
-            if self._by_kind:
-                await trio.sleep(with_jitter(OLDER_SERVERS_POLL_S, self._rng))
-            else:
-                await self._scope_unknown.wait()
-            self._scope_unknown = trio.Event()
-            supported = await supports_scopes(self._backend)
-            if supported is not None and supported == self._by_kind:
-                self._switch(by_kind=not supported)
-            await trio.sleep(_PROBE_PAUSE_S)
-
-    def _switch(self, *, by_kind: bool) -> None:
-        wanted = _ENTRIES_USER in self._needs
-        self.follow_entries(wanted=False)
-        self._by_kind = by_kind
-        for table in (self._results, self._arrived, self._interrupted, self._unstored):
-            table.clear()
-        for key, watch in self._watches.items():
-            if isinstance(watch.query, ListScopedEntries):
-                watch.end()
-                watch.answer = None
-                if by_kind:
-                    self._without_result.discard(key)
-                else:
-                    self._without_result.add(key)
-                    self._changed[key] = None
-        self.follow_entries(wanted=wanted)
 
 
 def _record_namespace(namespaces: dict[str, str], name: str, instances: Iterable[Service]) -> bool:

@@ -21,7 +21,6 @@ from msgspec.structs import replace
 from agent.cluster.ca.declarations import LeafKey
 from agent.cluster.ca.leaves import LeafManager
 from agent.cluster.credentials.store import Credentials
-from agent.cluster.gossip.servers import ServerList
 from agent.cluster.jwks.key_sets import KeySets
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.intention_default import IntentionDefault
@@ -57,7 +56,6 @@ from agent.system.subscribers import Subscribers
 from agent.system.ticks import poll_on_ticks
 from agent.system.turn import Turn
 from mesh.acl.tenants import Tenants
-from mesh.agent_levels import LEVEL_0_5
 from mesh.causes import Cause, Caused, as_caused, restate
 from mesh.effective.config import EffectiveConfig
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
@@ -133,7 +131,6 @@ class SidecarManager:
         credentials: Credentials | None = None,
         external: ExternalProxies | None = None,
         rule_index: RuleIndex | None = None,
-        servers: ServerList | None = None,
         wait_for_callers: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint,
         addresses_file: Path | None = None,
         stored: StoredInputs | None = None,
@@ -148,15 +145,13 @@ class SidecarManager:
         `host.default_allow`. `isolation` keeps sidecars away from other services' ports. With `usage`, transparent
         sidecars in a large mesh load only the services that they use. With `scoped`, only the config entries that
         sidecars need are watched. `credentials` provides the certificates for TLS origination. `external` has the
-        state of the sidecars that Envoy runs. `servers` knows the releases of the other agents. `wait_for_callers`
-        returns when other proxies know of a deregistration.
+        state of the sidecars that Envoy runs. `wait_for_callers` returns when other proxies know of a deregistration.
         """
         rng = runtime.random_source("sidecars")
         self._services = services
         self._leaves = leaves
         self._data_plane = supervisor
         self._host = host
-        self._servers = servers
         self._wait_for_callers, self._has_departures = wait_for_callers, trio.Event()
         self._is_reconciling = True
         self._progress = Progress(self._is_loading, lambda: not (self._dirty.is_set() or self._delivery.is_pushing))
@@ -219,9 +214,6 @@ class SidecarManager:
         if self._intention_default is not None:
             unsubscribes.append(self._intention_default.subscribe(self._default_changed))
             self._default_changed()
-        if self._servers is not None:
-            unsubscribes.append(self._servers.upgrade_changes.add(self._releases_changed))
-            self._releases_changed()
         if self._credentials is not None:
             unsubscribes.append(
                 self._credentials.subscribe(lambda ids: self._mark_changed(ids & self._sidecars.keys()))
@@ -486,11 +478,6 @@ class SidecarManager:
     def _usage_changed(self, proxy_ids: Collection[str] | None) -> None:
         self._outdated.update(self._sidecars if proxy_ids is None else proxy_ids)
         self._stale.set()
-
-    def _releases_changed(self) -> None:
-        has_any = self._servers is not None and self._servers.oldest_level < LEVEL_0_5
-        self._host = self._renderer.host = replace(self._host, has_agents_before_0_5=has_any)
-        self._mark_changed(self._sidecars)
 
     def _default_changed(self) -> None:
         allow = self._intention_default is not None and self._intention_default.policy == "allow"

@@ -9,9 +9,8 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.system.backoff import with_jitter
-from mesh.errors import MeshError, PermissionDenied
+from mesh.errors import PermissionDenied
 from mesh.model.destinations import remote_label
 from mesh.model.prepared_query import PreparedQuery
 from mesh.model.query import (
@@ -21,7 +20,6 @@ from mesh.model.query import (
     ListMeshGateways,
     ListRemoteClusters,
     ListUserLogins,
-    ListVirtualNetworks,
     ReadMeta,
     ReadOptions,
     ReadQuery,
@@ -39,8 +37,7 @@ MESH_GATEWAYS: Final = ListMeshGateways()
 PEER_SERVICES: Final = ListImportedServices()
 NEAREST_DATACENTERS: Final = DatacentersQuery()
 REMOTE_QUERIES: Final = (
-    ListUserLogins,  # it is local, but older servers reject it too
-    ListVirtualNetworks,  # likewise
+    ListUserLogins,  # it is local, but the servers can deny it too
     ListRemoteClusters,
     ListMeshGateways,
     ListImportedServices,
@@ -48,7 +45,7 @@ REMOTE_QUERIES: Final = (
     DatacentersQuery,
 )
 
-POLL_S = 30.0  # for the order of the datacenters, and for a query that the servers reject
+POLL_S = 30.0  # for the order of the datacenters, and for a query that the servers deny
 # The leader imports a datacenter's service once it is watched. Until then, a sidecar that has no other instances keeps
 # its previous upstreams for at most this long, so that a new redirect fails no call.
 IMPORT_WAIT_S = 1.0
@@ -78,7 +75,7 @@ def awaits_import(query: ReadQuery[object], remotes: Iterable[RemoteCluster]) ->
 
 
 class RemoteRead:
-    """A blocking read of one of REMOTE_QUERIES. Its result is empty while the servers are too old for it.
+    """A blocking read of one of REMOTE_QUERIES. Its result is empty while the servers deny it.
 
     With `on_wait`, an empty first result is held back for IMPORT_WAIT_S, and `on_wait` is called when that begins.
     """
@@ -112,15 +109,13 @@ class RemoteRead:
         return result
 
     async def _attempt(self, options: ReadOptions) -> IndexedResult[object] | None:
-        """Return the query's result, or None if the servers reject it."""
+        """Return the query's result, or None if the servers deny it."""
         try:
             if not isinstance(self._query, DatacentersQuery):
                 return await self._backend.read(self._query, options)
             if self._has_result:
                 await trio.sleep(with_jitter(POLL_S, self._rng))
             return IndexedResult(await self._backend.datacenters(), ReadMeta(1))
-        except MeshError as error:
-            if not (is_unknown_to_server(error) or isinstance(error, PermissionDenied)):
-                raise
+        except PermissionDenied as error:
             _LOG.debug("%s: %s", type(self._query).__name__, error)
             return None

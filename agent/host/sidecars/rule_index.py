@@ -2,9 +2,6 @@
 
 Without a leader, a query's first result comes from any server. One that lags could lift a deny that the proxies already
 enforce. The index is therefore stored, and such a server is not used until it has applied that index.
-
-The file begins with a space. Earlier releases read that, but write a plus sign (0.5 and 0.6) or a digit. The first
-character thus shows which release received the latest rules. Whatever another one has stored may lack a deny.
 """
 
 import logging
@@ -36,18 +33,13 @@ class RuleIndex:
         self._repeats = RepeatedLog(_LOG)
         self._received = 0  # by this process
         self._complete_at = math.inf
-        self._mark = b""
+        self._stored = self._synced = -1
         self._inherited = self._load()
-        self._stored = self._inherited if self.is_from_this_release else -1
-        self._synced = -1
 
     @property
-    def is_from_this_release(self) -> bool:
-        return self._mark == b" "
-
-    @property
-    def is_from_0_5_or_0_6(self) -> bool:
-        return self._mark == b"+"
+    def is_stored(self) -> bool:
+        """True if the file has an index. Without one, the age of the stored rules is unknown."""
+        return self._stored >= 0
 
     def require_as_new(self, meta: ReadMeta) -> None:
         """Raise NoLeader if the server of a stale read is behind the rules that the proxies have had."""
@@ -76,9 +68,9 @@ class RuleIndex:
         try:
             # Overwriting in place also works on a full disk.
             with open(with_spares(partial(os.open, self._path, os.O_WRONLY | os.O_CREAT, 0o600)), "wb") as file:
-                file.write(b" %019d\n" % self._index)
+                file.write(b" %019d\n" % self._index)  # without the space, PREVIOUS deletes the stored rules
             refill_spares()
-            self._stored, self._mark = self._index, b" "
+            self._stored = self._index
         except OSError as error:
             self._repeats.warning("store", "cannot write %s: %s", self._path, error.strerror)
 
@@ -92,10 +84,11 @@ class RuleIndex:
             self._synced = stored
 
     def _load(self) -> int:
+        if self._path is None:
+            return 0
         try:
-            data = b"0" if self._path is None else self._path.read_bytes()
-            index, self._mark = int(data), data[:1]
-            return index
+            self._stored = int(self._path.read_bytes())
+            return self._stored
         except FileNotFoundError:
             return 0
         except (OSError, ValueError):

@@ -6,11 +6,10 @@ from typing import TypeVar
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.host.sidecars.scopes import ENTRIES_BY_KIND, MESH_WIDE_ENTRIES, lookup_scopes, merge_entries
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.recording import Lookups
-from mesh.errors import ConfigError, MeshError
+from mesh.errors import ConfigError
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.query import IndexedResult, ListScopedEntries, ReadMeta, ReadOptions, ReadQuery
 from mesh.model.scopes import service_scope
@@ -57,14 +56,9 @@ async def compile_in_scopes(
 
 
 async def _read_scopes(backend: Backend, scopes: list[_Query], options: ReadOptions) -> _Results | None:
-    """Read several scopes from one state. Return None if writes keep intervening, or if the servers are too old."""
+    """Read several scopes from one state. Return None if writes keep intervening."""
     for _attempt in range(ATTEMPTS_MAX):
-        try:
-            results = {query: await backend.read(query, options) for query in scopes}
-        except MeshError as error:
-            if is_unknown_to_server(error):
-                return None
-            raise
+        results = {query: await backend.read(query, options) for query in scopes}
         if len({result.meta.index for result in results.values()}) == 1:  # all scopes share the table's index
             return results
     return None

@@ -6,14 +6,11 @@ its previous configuration until all of them have arrived.
 
 from collections.abc import Iterable, Iterator
 
-from agent.cluster.state.backend import Backend
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.host.sidecars.chains import Chains
 from mesh.effective.recording import Lookups
-from mesh.errors import MeshError
 from mesh.model.catalog import Proxy, Service
 from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
-from mesh.model.query import ListConfigEntries, ListScopedEntries, ReadOptions
+from mesh.model.query import ListConfigEntries, ListScopedEntries
 from mesh.model.scopes import (
     ANY_LABEL,
     AUDITED,
@@ -83,12 +80,3 @@ def merge_entries(results: Iterable[Iterable[ConfigEntry]]) -> list[ConfigEntry]
             if known is not entry and known.modify_index < entry.modify_index:
                 found[entry.key] = entry
     return list(found.values())
-
-
-async def supports_scopes(backend: Backend) -> bool | None:
-    """Return whether the servers are new enough for `ListScopedEntries`, or None if they cannot be reached."""
-    try:
-        await backend.read(ListScopedEntries(""), ReadOptions())  # no entry is in this scope
-    except MeshError as error:
-        return False if is_unknown_to_server(error) else None
-    return True

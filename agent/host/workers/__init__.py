@@ -9,9 +9,9 @@ a listening socket resets the connections in its backlog, so sockets outlive the
 - Startup. Workers that start together are forked from one process and share about 19 of their 31 MiB each. A worker
   that starts alone loads its own copy of the program. After a boot, one process loads it for all groups, beside the
   agent (`preloading`).
-- Scaling. Unless `proxy_workers` is set, a group whose proxies have `scale_workers` runs one worker while it is quiet
-  (`mesh.proxy.scaling`, `scaler`). A worker is removed only after steering has left it without connections. A
-  stopping agent leaves at least two workers, and the next agent starts with those that it finds.
+- Scaling. Unless `proxy_workers` is set, a group runs one worker while it is quiet (`mesh.proxy.scaling`, `scaler`). A
+  worker is removed only after steering has left it without connections. A stopping agent leaves at least two workers,
+  and the next agent starts with those that it finds.
 - Sandbox. Each launch also starts a helper (`agent.system.sandbox`), to which the agent sends `grants`. If the helper
   exits, the agent replaces its workers.
 - Sockets. The agent binds them, keeps a copy of each, and passes them over the control socket (SCM_RIGHTS, `Adopt`).
@@ -33,8 +33,8 @@ a listening socket resets the connections in its backlog, so sockets outlive the
   close`, idle connections get 30 s for one more request, and streams and WebSockets continue until `proxy_drain_time`
   (10 min). An agent that restarts midway finds both, and identifies the pair by their sockets' inodes.
 - Retention. After an upgrade, the old worker drains without a deadline (`mesh.proxy.retention`). Each agent stays
-  connected to the replaced workers of any release (`replaced`). Retained ones drop the proxies that have no connection,
-  once the agent has read their counters.
+  connected to the replaced workers (`replaced`). Retained ones drop the proxies that have no connection, once the agent
+  has read their counters.
 - Rollout. A configuration goes to one worker first. If that worker rejects it, the others never receive it. If the
   worker dies, one more is tried in case that was a coincidence. `configure` returns once all workers have applied it,
   and a rejection by any of them rolls all back. An address in use by another program disables only that listener,
@@ -44,16 +44,14 @@ a listening socket resets the connections in its backlog, so sockets outlive the
 - Graceful leave. The services leave the catalog, then inbound drains. Outbound drains afterwards, but not before 30 s,
   the time that a busy host needs to start an agent. If an agent is back by then, the old workers serve local
   applications until new ones are ready.
-- Upgrade without a server. Until the agent has rendered its own configuration, it serves the one that an earlier
-  release stored, where no worker does (`former_configs`, `restorer`).
 
 Limits (connections, pending requests, requests, retries, rate limits) apply per host, whatever the number of workers.
 Workers publish their counts in shared memory without locking (`mesh.proxy.host_counts`), so a burst can briefly exceed
 a limit. Without /dev/shm, and always for outlier detection, each worker counts separately. Metrics are summed over the
 workers. A dead worker's last reported counters stay in the sum, so counters never decrease.
 
-The control protocol is only ever extended, and `Pong.protocol` gives a worker's version. A worker with other code or
-another protocol version receives only `Ping`, `Stats`, `Handover` (version 2 and later), `Usage`
-(version 7 and later) and `Drain`. Since version 13, a replaced worker also receives `Retain`, the enforcer's requests,
-and the queries for its traffic, so no later release may change those.
+The control protocol is only ever extended, and `Pong.protocol` gives a worker's version. A worker with other code gets
+no configuration. It receives only `Ping`, `Stats`, `Handover`, `Usage`, `Drain`, `Retain`, the enforcer's requests and
+the queries for its traffic, so no release may change those. The agent kills a worker that lacks the enforcer's
+requests, because a deny would not close its connections.
 """

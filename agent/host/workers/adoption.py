@@ -6,7 +6,7 @@ from pathlib import Path
 
 import trio
 
-from agent.dataplane.control import USAGE_PROTOCOL, Drain
+from agent.dataplane.control import Drain
 from agent.dataplane.tls.host_certificates import HostSecret
 from agent.host.workers.configurator import Configurator
 from agent.host.workers.control_client import connect
@@ -125,6 +125,5 @@ class Adoption:
         found = await query_worker(path, client)
         if found is not None:
             found.worker.grants = Grants(path, self._directory.data_dir)
-        if found is not None and found.pong.protocol >= USAGE_PROTOCOL:
             await nursery.start(self._usage.follow, client)
         return found

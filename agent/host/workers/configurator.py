@@ -2,7 +2,6 @@
 
 import logging
 from collections.abc import Collection, Mapping, Sequence
-from contextlib import suppress
 
 import trio
 from msgspec.structs import replace
@@ -33,7 +32,6 @@ class Configurator:
         drainer: Drainer,
         netns_broker: str = "",
     ) -> None:
-        self.has_rendered = False  # `configure` was called, so `accepted` is not the stored configuration for long
         self.accepted: WorkerConfig | None = None
         self.taken: Mapping[ListenerKey, str] = {}  # the result of the last `configure`
         self.stale: set[ListenerKey] = set()  # listeners whose network namespace was removed or replaced
@@ -46,27 +44,6 @@ class Configurator:
 
     async def configure(self, config: WorkerConfig) -> Mapping[ListenerKey, str]:
         """Apply `config` to all workers, or to none. See `WorkerSupervisor.configure`."""
-        self.has_rendered = True
-        return await self._configure(config)
-
-    async def restore(self, config: WorkerConfig) -> bool:
-        """Make the stored configuration that of new workers. Return False if it has been superseded."""
-        if self.has_rendered:
-            return False
-        self.version += 1
-        self.accepted = replace(config, version=self.version, netns_broker=self._netns_broker)
-        for place in self._places:
-            if (worker := place.worker) is not None and not worker.serving:
-                with suppress(Unreachable):  # its replacement catches up
-                    await self.catch_up(place, worker)
-        return True
-
-    async def reduce(self, config: WorkerConfig) -> None:
-        """Apply a part of the stored configuration to all workers, unless it has been superseded."""
-        if not self.has_rendered:
-            await self._configure(config)
-
-    async def _configure(self, config: WorkerConfig) -> Mapping[ListenerKey, str]:
         config = replace(config, netns_broker=self._netns_broker)
         if self.stale:  # workers take a new socket only for a listener that they do not have
             await self._apply(_without_listeners(config, self.stale))
@@ -79,7 +56,6 @@ class Configurator:
         self.version += 1
         config = replace(config, version=self.version)
         targets = [(place, place.worker) for place in self._places if place.worker is not None]
-        await self._drainer.drain_without_handover(self._places)
         # Usually all workers have the previous configuration and its sockets, so only the changes matter.
         are_equal = all(worker.config is former for _, worker in targets)
         known = former if former is not None and are_equal else WorkerConfig(0)
@@ -109,7 +85,6 @@ class Configurator:
         if self.accepted is not None and place.is_extra:
             await self._join(place, worker, self.accepted)
         elif self.accepted is not None:
-            await self._drainer.drain_without_handover(self._places)
             try:
                 keys = bound_keys(*self.accepted.sidecars)
                 self.accepted, _ = await self._bind(self.accepted, keys, [place.number])

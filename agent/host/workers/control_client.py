@@ -31,8 +31,7 @@ from agent.dataplane.control import (
 )
 from agent.dataplane.descriptors import DescriptorStream
 from agent.system.net.unix_peers import peer_of
-from agent.system.progress import STARVED_S_MAX, move_on_unless_starved
-from agent.system.scheduler import cpu_wait_s
+from agent.system.progress import move_on_unless_starved
 from agent.system.syscalls import pidfd_open, pidfd_send_signal
 from mesh.errors import LimitExceeded, ProtocolError, Unreachable
 from mesh.proxy.scaling import Load
@@ -42,7 +41,6 @@ CALLS_MAX = 64  # calls awaiting a reply; the agent normally has only a few
 
 # Only a few tasks send these, one call at a time.
 _UNLIMITED = (Ping, Adopt, Configure, Reconfigure, Drain, ListConnections, CloseConnections)
-_SLACK_S = 0.05  # normal scheduling delay on a busy host
 
 
 class _Call:
@@ -84,6 +82,11 @@ class ControlClient:
             elif pid > 0:
                 os.kill(pid, signal.SIGKILL)
         self.close()
+
+    async def wait_exit(self) -> None:
+        """Wait until the worker has exited, and so has closed its sockets. Return immediately without a pidfd."""
+        if (handle := self._process[1]) >= 0:
+            await trio.lowlevel.wait_readable(handle)
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Read the worker's replies and pass each to the waiting call, until the connection closes.
@@ -230,19 +233,3 @@ async def connect(path: Path) -> ControlClient:
         sock.close()
         raise
     return ControlClient(trio.SocketStream(sock))
-
-
-class Deadline:
-    """A deadline that a process's waits for a CPU extend. Only programs written for earlier releases use it."""
-
-    def __init__(self, pid: int, timeout_s: float, wait_s: Callable[[int], float] = cpu_wait_s) -> None:
-        self._pid = pid
-        self._wait_s = wait_s
-        self._waited_before_s = wait_s(pid)
-        self._at = trio.current_time() + timeout_s
-
-    def left_s(self) -> float:
-        """Return the remaining seconds, or 0 if the deadline has passed."""
-        starved_s = min(self._wait_s(self._pid) - self._waited_before_s, STARVED_S_MAX)
-        left_s = self._at + starved_s - trio.current_time()
-        return left_s if left_s > _SLACK_S else 0.0

@@ -1,7 +1,7 @@
 """Draining and retention of proxy workers that have been replaced."""
 
 import logging
-from collections.abc import Awaitable, Callable, Iterable
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
 
 import trio
@@ -17,7 +17,6 @@ from mesh.proxy.retention import drain_reason
 _LOG = logging.getLogger("mesh.supervisor")
 
 REPLACED_IDLE_S = 30.0  # time for a replaced worker's idle connections to send one more request
-BEFORE_RETENTION = "it is older than 0.9.0"  # a reason for a drain
 
 BeforeDrain = Callable[[Worker], Awaitable[None]]  # queries a worker while it still has all its listeners
 
@@ -80,11 +79,9 @@ class Drainer:
     def _request_for(self, worker: Worker) -> Drain | Retain:
         """Decide whether a worker is retained, and log that decision for an upgrade."""
         own, build = worker.upgraded_to, worker.build
-        if own is None or worker.pong is None or (worker.pong.draining and worker.retention is None):
+        if own is None or worker.pong is None or build is None or (worker.pong.draining and worker.retention is None):
             return self.request
-        if build is None:
-            reason = BEFORE_RETENTION
-        elif not (reason := drain_reason(build, worker.retention, own, has_drain_time=self._has_drain_time)):
+        if not (reason := drain_reason(build, worker.retention, own, has_drain_time=self._has_drain_time)):
             worker.is_retained = True
             _LOG.info("proxy worker process %d of %s keeps its connections until they end", worker.pid, build.version)
             return Retain(agent_code=own.code, idle_s=self._last_idle_s)
@@ -122,12 +119,3 @@ class Drainer:
         """Drain or kill a slot's failed worker, although no replacement serves. Its rules are no longer updated."""
         if place.predecessor is not None and place.predecessor.failure:
             await self.drain_predecessor(place)
-
-    async def drain_without_handover(self, places: Iterable[WorkerSlot]) -> None:
-        """Drain the old workers that use version 1 of the control protocol.
-
-        They cannot pass their listening sockets to the agent, so they must close them before new ones can be bound.
-        """
-        for place in places:
-            if place.predecessor is not None and place.predecessor.protocol < 2:
-                await self.drain_predecessor(place)

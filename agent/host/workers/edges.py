@@ -33,7 +33,6 @@ RETRY_S_MIN = 0.2
 RETRY_S_MAX = 30.0
 RETRIES_PER_S = 500  # of all agents together: their polls all fail when the leader changes
 WORKER_TIMEOUT_S = 2.0
-WORKER_PROTOCOL = 3  # the first protocol version that supports `Observed`
 LISTENERS_MAX = 1024  # per report
 EDGES_MAX = 20_000  # per report; about 4 MB
 REFRESH_S = 60.0
@@ -186,8 +185,7 @@ async def _query_workers(
 
     async with trio.open_nursery() as nursery:
         for worker in workers:
-            if worker.protocol >= WORKER_PROTOCOL:
-                nursery.start_soon(ask, worker)
+            nursery.start_soon(ask, worker)
     return responses, failures
 
 

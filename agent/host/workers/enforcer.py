@@ -12,7 +12,7 @@ from collections.abc import Callable
 
 import trio
 
-from agent.dataplane.control import CONNECTIONS_PROTOCOL, Ack, CloseConnections, ConnectionsReply, ListConnections
+from agent.dataplane.control import Ack, CloseConnections, ConnectionsReply, ListConnections
 from agent.host.workers.place import HUNG_S, Worker
 from mesh.errors import Unreachable
 from mesh.proxy.sidecar_config import WorkerConfig
@@ -28,7 +28,7 @@ class Enforcer:
 
     def __init__(self, clock_ahead_s: Callable[[], float]) -> None:
         self._clock_ahead_s = clock_ahead_s
-        self._config: WorkerConfig | None = None  # never a stored one, which could undo a later allow
+        self._config: WorkerConfig | None = None
         self._reviewers: set[_Reviewer] = set()
         self._interrupted: weakref.WeakSet[Worker] = weakref.WeakSet()  # the end of a connection cut their last review
 
@@ -40,10 +40,7 @@ class Enforcer:
                 nursery.start_soon(reviewer.review)
 
     async def follow(self, worker: Worker, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Enforce the rules on a draining worker until its control connection closes, if its protocol allows that."""
-        if worker.protocol < CONNECTIONS_PROTOCOL:
-            task_status.started()
-            return
+        """Enforce the rules on a draining worker until its control connection closes."""
         reviewer = _Reviewer(
             worker, self._interrupted, lambda: self._config, lambda: time.time() + self._clock_ahead_s()
         )

@@ -8,7 +8,7 @@ from collections.abc import Callable, Iterable
 
 import trio
 
-from agent.dataplane.control import PROBE_PROTOCOL, ProbeHosts
+from agent.dataplane.control import ProbeHosts
 from agent.host.workers.place import CALL_TIMEOUT_S, Worker
 from mesh.errors import LimitExceeded, Unreachable
 
@@ -42,8 +42,7 @@ class FailedHosts:
             self._hosts.clear()
             async with trio.open_nursery() as nursery:
                 for worker in self._workers():
-                    if worker.protocol >= PROBE_PROTOCOL:
-                        nursery.start_soon(_report, worker, request)
+                    nursery.start_soon(_report, worker, request)
             await trio.sleep(REPORT_INTERVAL_S)
 
 

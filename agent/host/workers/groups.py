@@ -14,7 +14,6 @@ from agent.common.telemetry.openmetrics import Example
 from agent.dataplane.tls.host_certificates import HostSecret
 from agent.host.workers.drainer import BeforeDrain
 from agent.host.workers.external_traffic import ExternalTraffic
-from agent.host.workers.former_configs import FormerConfigs
 from agent.host.workers.metrics import WorkerMetrics
 from agent.host.workers.place import Worker
 from agent.host.workers.process import stored_groups
@@ -40,7 +39,6 @@ class HostWorkers:
         clock_ahead_s: Callable[[], float],
         broker: BrokerClient | None = None,
         before_drain: BeforeDrain | None = None,
-        former: FormerConfigs | None = None,
         scales: bool = False,
         has_drain_time: bool = False,
     ) -> None:
@@ -57,7 +55,6 @@ class HostWorkers:
             clock_ahead_s=clock_ahead_s,
             metrics=self._metrics,
             before_drain=before_drain,
-            former=former,
             host_secret=HostSecret(),
             scales=scales,
             has_drain_time=has_drain_time,

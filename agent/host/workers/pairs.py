@@ -12,7 +12,6 @@ from agent.common.rpc.calls import ReportPairsCall
 from agent.dataplane.control import ListPairs, PairsReply
 from agent.host.workers.edges import WORKER_TIMEOUT_S, Workers, has_all_workers
 from agent.host.workers.place import Worker
-from mesh.agent_levels import LEVEL_0_6
 from mesh.authz.edges import ObservedListener, pair_of
 from mesh.errors import MeshError
 from mesh.model.pairs import REPORT_PAIRS_MAX, Pair, ServiceOutcome, day_of
@@ -81,10 +80,7 @@ class PairReporter:
 
         async with trio.open_nursery() as nursery:
             for worker in {one.pid: one for one in (*self._supervisor.workers, *draining)}.values():
-                if worker.protocol >= LEVEL_0_6:
-                    nursery.start_soon(ask, worker)
-                else:
-                    failed.append(worker)
+                nursery.start_soon(ask, worker)
         now_s, known, self._known = self._unix_time_s(), self._known, {}
         for pair, age_s in sorted(ages, key=lambda one: (one[0].port, -one[1])):  # services get room first
             day = day_of(now_s - age_s)

@@ -3,7 +3,6 @@
 import contextlib
 import logging
 import os
-import re
 import socket
 import time
 from dataclasses import dataclass, field
@@ -14,6 +13,7 @@ from msgspec.structs import replace
 
 from agent.common.telemetry.openmetrics import Example
 from agent.dataplane.control import (
+    CONNECTIONS_PROTOCOL,
     PROTOCOL,
     Ack,
     Adopt,
@@ -47,7 +47,6 @@ CALL_TIMEOUT_S = 5.0  # for calls whose failure does not affect the worker
 HUNG_S = 20.0  # a worker that is silent for this long is replaced, unless it is starved (`mesh.progress`)
 SIDECARS_AT_ONCE = 128
 CONFIGURE_TIMEOUT_S = HUNG_S
-_OPEN_CONNECTIONS = re.compile(r"\nmesh_worker_connections_open (\d+)")
 
 
 @dataclass(eq=False)
@@ -59,7 +58,6 @@ class Worker:
     held: set[ListenerKey] = field(default_factory=set)
     serving: bool = False  # it has a configuration
     config: WorkerConfig | None = None  # the last configuration that this agent sent
-    protocol: int = PROTOCOL
     last_statistics: str = ""
     examples: dict[str, Example] = field(default_factory=dict)  # exemplars for `last_statistics`
     failure: str = ""  # why it is being replaced, if it has stopped responding
@@ -78,7 +76,7 @@ class Worker:
 
     @property
     def build(self) -> Build | None:
-        """The worker's code, or None if it is older than 0.9.0 or has not responded yet."""
+        """The worker's code, or None if it has not responded yet."""
         return None if self.pong is None else self.pong.build
 
     @property
@@ -87,11 +85,8 @@ class Worker:
 
     @property
     def connections(self) -> int:
-        """The number of open connections. A worker before 0.9.0 reports it only in its metrics."""
-        if self.pong is not None and self.pong.build is not None:
-            return self.pong.connections
-        found = _OPEN_CONNECTIONS.search(self.last_statistics)
-        return int(found[1]) if found else 0
+        """The number of open connections at the latest ping."""
+        return 0 if self.pong is None else self.pong.connections
 
     @property
     def pid(self) -> int:
@@ -279,7 +274,8 @@ class FoundWorker:
 async def query_worker(path: Path, client: ControlClient) -> FoundWorker | None:
     """Ask a running proxy worker for its status and for copies of its listening sockets.
 
-    Returns None if the worker's reply is not a status. Kills the worker and returns None if it does not reply.
+    Returns None if the worker's reply is not a status. Kills the worker and returns None if it does not reply, or if
+    its protocol is too old for the enforcement of denies.
     """
     worker = Worker(client, path)
     try:
@@ -287,8 +283,14 @@ async def query_worker(path: Path, client: ControlClient) -> FoundWorker | None:
         if not isinstance(pong, Pong):
             client.close()
             return None
+        if pong.protocol < CONNECTIONS_PROTOCOL:
+            _LOG.warning("killing proxy worker process %d: it is too old for this agent to enforce denies", worker.pid)
+            client.kill()
+            with trio.move_on_after(CALL_TIMEOUT_S):  # its successor binds the same addresses
+                await client.wait_exit()
+            return None
         found = FoundWorker(worker, pong)
-        while pong.protocol >= 2:
+        while True:
             reply, sockets = await client.call_for_sockets(Handover(len(found.sockets)), timeout_s=HUNG_S)
             if not isinstance(reply, HandoverReply):
                 break
@@ -303,5 +305,4 @@ async def query_worker(path: Path, client: ControlClient) -> FoundWorker | None:
         return None
     worker.held = set(found.sockets)
     worker.serving = pong.config_version >= 0
-    worker.protocol = pong.protocol
     return found

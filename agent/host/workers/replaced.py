@@ -1,8 +1,7 @@
 """The workers that have been replaced, and still have connections.
 
 The agent stays connected to each until it exits, to enforce denies on it and to count its traffic. That is a new
-control connection, which ends the subscriptions of a serving worker. Workers before 0.9.0 cannot enforce denies, and
-report only their status and metrics.
+control connection, which ends the subscriptions of a serving worker.
 """
 
 import logging
@@ -13,7 +12,7 @@ from typing import Final
 
 import trio
 
-from agent.dataplane.control import CONNECTIONS_PROTOCOL, Drain, Ping, Pong
+from agent.dataplane.control import Drain, Ping, Pong
 from agent.host.workers.control_client import ControlClient, connect
 from agent.host.workers.metrics import WorkerMetrics
 from agent.host.workers.place import CALL_TIMEOUT_S, HUNG_S, Worker
@@ -106,7 +105,7 @@ class ReplacedWorkers:
         counted = -1
         while not worker.client.over.is_set():
             connections = worker.connections
-            if connections != counted or worker.build is None:
+            if connections != counted:
                 with suppress(LimitExceeded, Unreachable):
                     await worker.statistics()
                     counted = connections
@@ -116,11 +115,11 @@ class ReplacedWorkers:
             await self._ping(worker, worker.client)
 
     async def _ping(self, worker: Worker, client: ControlClient) -> None:
-        """Update a worker's status. One that hangs is killed if it would otherwise enforce denies."""
+        """Update a worker's status. One that hangs is killed, because no deny could be enforced on it."""
         try:
             pong = await client.call(Ping(self._clock_ahead_s(), keeps_replaced=True), timeout_s=HUNG_S)
         except Unreachable as error:
-            if not client.over.is_set() and worker.protocol >= CONNECTIONS_PROTOCOL:
+            if not client.over.is_set():
                 worker.kill(str(error))
             client.close()
             return

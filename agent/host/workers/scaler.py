@@ -13,7 +13,6 @@ from agent.host.workers.place import CALL_TIMEOUT_S, Worker, WorkerSlot
 from agent.host.workers.socket_table import SocketTable
 from mesh.errors import Unreachable
 from mesh.proxy.scaling import SILENT_S, Load, Report, Scaling
-from mesh.proxy.sidecar_config import WorkerConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
 
@@ -37,8 +36,7 @@ class Scaler:
         self._drainer = drainer
         self._name = f"the gateway group {group}" if group else "the sidecars"
         self._workers_max = len(places)
-        self._scales = scales and len(places) > 1
-        self.is_enabled = self._scales  # the proxies' settings allow scaling too
+        self.is_enabled = scales and len(places) > 1
         self._core = Scaling(len(places), 0.0)
         self._keep: Callable[[WorkerSlot], None] | None = None
         self._reported = trio.Event()
@@ -55,13 +53,6 @@ class Scaler:
         """Return to the state before `begin`, so that the supervisor can run again."""
         self._keep = None
         self._use([WorkerSlot(number) for number in range(self._workers_max)])
-
-    def follow(self, config: WorkerConfig | None) -> None:
-        """Apply the setting `scale_workers`, which takes effect if every proxy of the group has it."""
-        if self._scales and config is not None and config.sidecars:
-            self.is_enabled = all(sidecar.scale_workers for sidecar in config.sidecars)
-            if not self.is_enabled:
-                self.grow("a proxy does not have the setting scale_workers")
 
     def receive(self, worker: Worker, load: Load) -> None:
         """Record a worker's load."""
@@ -85,7 +76,7 @@ class Scaler:
 
     def stop(self) -> None:
         """Make no further decisions, and spread new connections over the workers that remain."""
-        self._scales = self.is_enabled = False
+        self.is_enabled = False
         self._sockets.steer(to_one=False)
 
     async def run(self, keep: Callable[[WorkerSlot], None], replacing: trio.Lock) -> None:
@@ -93,7 +84,7 @@ class Scaler:
         self._keep = keep
         for place in self._places:
             keep(place)
-        while self._scales:
+        while self.is_enabled:
             with trio.move_on_after(SILENT_S):
                 await self._reported.wait()
             self._reported = trio.Event()

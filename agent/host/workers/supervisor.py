@@ -7,7 +7,7 @@ Each worker occupies a slot (`WorkerSlot`), and the agent keeps copies of each s
 (`socket_table`). A replacement worker gets the same sockets, so connections in the backlog are not affected.
 
 This module keeps a worker in each slot, and `scaler` decides which slots exist. `adoption`, `configurator`, `drainer`,
-`replaced`, `restorer` and `metrics` do the rest.
+`replaced` and `metrics` do the rest.
 """
 
 import logging
@@ -19,7 +19,7 @@ from pathlib import Path
 
 import trio
 
-from agent.dataplane.control import CONNECTIONS_PROTOCOL, Drain, Ping, Pong
+from agent.dataplane.control import Drain, Ping, Pong
 from agent.dataplane.tls.host_certificates import HostSecret
 from agent.dataplane.tls.tickets import TicketSecret
 from agent.host.workers.adoption import Adoption
@@ -27,14 +27,12 @@ from agent.host.workers.configurator import BrokerNotReady, Configurator
 from agent.host.workers.control_client import ControlClient
 from agent.host.workers.drainer import BeforeDrain, Drainer
 from agent.host.workers.enforcer import Enforcer
-from agent.host.workers.former_configs import FormerConfigs
 from agent.host.workers.grants import Grants
 from agent.host.workers.metrics import WorkerMetrics
 from agent.host.workers.place import CONFIGURE_TIMEOUT_S, HUNG_S, Worker, WorkerSlot
 from agent.host.workers.process import WorkerDirectory, WorkerStarter
 from agent.host.workers.relay import Handler, relay_requests
 from agent.host.workers.replaced import ReplacedWorkers
-from agent.host.workers.restorer import restore
 from agent.host.workers.rollout import configure_worker
 from agent.host.workers.scaler import Scaler
 from agent.host.workers.socket_table import SocketTable
@@ -90,7 +88,6 @@ class WorkerSupervisor:
         metrics: WorkerMetrics | None = None,
         broker: BrokerClient | None = None,
         before_drain: BeforeDrain | None = None,
-        former: FormerConfigs | None = None,
         host_secret: HostSecret | None = None,
         scales: bool = False,
         has_drain_time: bool = False,
@@ -101,8 +98,8 @@ class WorkerSupervisor:
         the longest time that a replaced worker may drain. `clock_ahead_s` is a function that returns how many seconds
         the servers' clock is ahead of this host's; the workers receive this offset with each ping. `group` is as in
         `WorkerDirectory`. The supervisors of a host share their `metrics`. `broker` provides the sockets of other
-        network namespaces, and the supervisor runs it. `former` has what an earlier release stored.
-        With `scales`, `workers` is the maximum, and the number follows the load if the proxies have `scale_workers`.
+        network namespaces, and the supervisor runs it.
+        With `scales`, `workers` is the maximum, and the number follows the load.
         With `has_drain_time`, `drain_time_s` also applies to the workers that an upgrade replaces.
         """
         self._clock_ahead_s = clock_ahead_s
@@ -121,7 +118,6 @@ class WorkerSupervisor:
         self._drainer = Drainer(
             drain_time_s, self._metrics, before_drain, replaced=self._replaced, has_drain_time=has_drain_time
         )
-        self._group, self._former = group, former
         self._host_secret = host_secret or HostSecret()
         self._configurator = Configurator(self._places, self._sockets, self._drainer, broker.path if broker else "")
         self._adoption = Adoption(
@@ -181,12 +177,12 @@ class WorkerSupervisor:
 
     @property
     def replaced(self) -> tuple[Worker, ...]:
-        """The workers that no longer accept connections, but still have some, and know the queries for traffic."""
-        return tuple(worker for worker in self._replaced.workers if worker.protocol >= CONNECTIONS_PROTOCOL)
+        """The workers that no longer accept connections, but still have some."""
+        return self._replaced.workers
 
     @property
     def outgoing(self) -> tuple[Worker, ...]:
-        """The running workers of any release that are not in `workers`: those being replaced, retained or draining."""
+        """The running workers that are not in `workers`: those being replaced, retained or draining."""
         predecessors = (place.predecessor for place in self._places if place.predecessor is not None)
         running = (worker for worker in predecessors if not worker.client.over.is_set())
         by_path = {worker.path: worker for worker in (*running, *self._drainer.in_handover, *self._replaced.workers)}
@@ -231,25 +227,18 @@ class WorkerSupervisor:
         Raises Refused if any worker rejects the configuration, after rolling the other workers back. Raises Unreachable
         if no worker responds in time.
         """
-        self._scaler.follow(config)
         if not self._wanted.is_set():
             self._wanted.set()
             self._wake_waiters()
         try:
             await self._wait_ready()
             async with self._configurator.lock:
-                await self._discard_former()
                 taken = await self._configurator.configure(config)
         except Unreachable:
             await self._enforcer.apply(config)  # a deny must not wait for a worker that fails to start
             raise
         await self._enforcer.apply(config)
         return taken
-
-    async def _discard_former(self) -> None:
-        if self._former is not None:
-            await trio.to_thread.run_sync(self._former.discard, self._group)
-            self._former = None
 
     async def replace_workers(self) -> int:
         """Replace the workers one by one without dropping connections, and return how many were replaced.
@@ -284,12 +273,10 @@ class WorkerSupervisor:
         self._scaler.stop()
         self._stopping = True
         async with self._configurator.lock, trio.open_nursery() as nursery:
-            self._configurator.has_rendered = True  # nothing is restored any more
             self._sockets.close_all()
             for place in self._places:
                 for worker in filter(None, (place.worker, place.predecessor)):
                     nursery.start_soon(partial(self._drainer.drain, worker, may_retain=False))
-        await self._discard_former()
         await self._drainer.end_retention("its gateway was removed")
         await self.stop(drain=True)
         self._directory.discard()
@@ -348,8 +335,7 @@ class WorkerSupervisor:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Adopt a previous agent's proxy workers, then keep the workers running until cancelled or stopped.
 
-        New workers are started only after the first call of `configure`, unless there is a broker or the stored
-        configuration is needed.
+        New workers are started only after the first call of `configure`, unless there is a broker.
         """
         with trio.CancelScope() as self._scope:
             async with trio.open_nursery() as nursery:
@@ -372,15 +358,6 @@ class WorkerSupervisor:
                     self._subscribers.tell()
                     async with trio.open_nursery() as places:
                         places.start_soon(self._keep_files)
-                        if self._former is not None:
-                            places.start_soon(
-                                restore,
-                                self._former,
-                                self._group,
-                                self._configurator,
-                                self._places,
-                                self._start_restored,
-                            )
                         await self._scaler.run(lambda one: places.start_soon(self._keep, one, nursery), self._replacing)
                 finally:
                     self._nursery = None
@@ -391,10 +368,6 @@ class WorkerSupervisor:
                         place.worker = place.predecessor = None
                     self._scaler.reset()
                     self._sockets.close_all()  # the next agent gets copies from the workers
-
-    def _start_restored(self) -> None:
-        self._scaler.follow(self._configurator.accepted)
-        self._wake_waiters()
 
     async def _keep_files(self) -> None:
         """Periodically rotate the workers' log, and replace the workers if they lack a socket file or their helper.
@@ -457,12 +430,12 @@ class WorkerSupervisor:
             await trio.sleep(pause_s)
 
     async def _wait_wanted(self, place: WorkerSlot) -> None:
-        """Wait for the first call of `configure`, or for the stored configuration if the slot does not serve.
+        """Wait for the first call of `configure`.
 
         If no worker serves in the slot `place` after 10 s, close the listening sockets that the slot inherited from an
         earlier worker. Clients then fail over instead of waiting in the backlog.
         """
-        while not self._wanted.is_set() and (place.serves or self._configurator.accepted is None):
+        while not self._wanted.is_set():
             has_queue = self._sockets.of(place.number) and not place.serves
             with move_on_unless_starved(QUEUE_S, os.getpid()) if has_queue else trio.move_on_after(QUEUE_S) as waiting:
                 await self._ready.wait()
@@ -529,7 +502,7 @@ class WorkerSupervisor:
         path, client = await self._starter.start(nursery)
         self._starts += 1
         nursery.start_soon(client.run)
-        nursery.start_soon(self.usage.follow_started, client)
+        nursery.start_soon(self.usage.follow, client)
         self._relay(client)
         _LOG.info("started worker %d", client.pid)
         with suppress(Unreachable):  # its first configuration reports the failure

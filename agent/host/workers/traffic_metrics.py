@@ -23,7 +23,6 @@ from mesh.traffic_metrics.report import MetricsRequest, Silent, TrafficMetrics
 
 READ_S = 10.0
 WORKER_TIMEOUT_S = 2.0
-WORKER_PROTOCOL = 6  # the first protocol version that supports `Count`
 
 
 def accounts_of(sidecars: Iterable[SidecarConfig]) -> frozenset[tuple[str, str]]:
@@ -105,7 +104,7 @@ class TrafficMetricsReader:
             if isinstance(reply, CountReply):
                 found[worker.pid] = reply.shown
 
-        workers = [worker for worker in self._supervisor.workers if worker.protocol >= WORKER_PROTOCOL]
+        workers = self._supervisor.workers
         is_complete = has_all_workers(self._supervisor)
         async with trio.open_nursery() as nursery:
             for worker in workers:

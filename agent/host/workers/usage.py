@@ -3,12 +3,11 @@
 Workers hold the record, so it survives an agent restart. The agent merges their reports, so it survives a worker too.
 """
 
-from collections.abc import Callable, Collection, Iterator, Mapping
-from contextlib import contextmanager, suppress
+from collections.abc import Callable, Collection, Mapping
 
 import trio
 
-from agent.dataplane.control import USAGE_PROTOCOL, Ping, Pong, Usage, UsageReply
+from agent.dataplane.control import Usage, UsageReply
 from agent.host.workers.control_client import ControlClient
 from agent.system.subscribers import Subscribers
 from mesh.errors import LimitExceeded, Unreachable
@@ -25,19 +24,18 @@ class ServiceUsage:
     def __init__(self) -> None:
         self.is_complete = False  # the workers of a previous agent have reported
         self._expiries: dict[str, dict[str, float]] = {}
-        self._older_workers = 0
-        self._subscribers = Subscribers[[Collection[str] | None]]()
+        self._subscribers = Subscribers[[Collection[str]]]()
 
-    def subscribe(self, callback: Callable[[Collection[str] | None], None]) -> Callable[[], None]:
+    def subscribe(self, callback: Callable[[Collection[str]], None]) -> Callable[[], None]:
         """Register a callback for changes of `of`, and return a function that unsubscribes it.
 
-        The callback receives the proxy IDs of the sidecars concerned, or None for all sidecars.
+        The callback receives the proxy IDs of the sidecars concerned.
         """
         return self._subscribers.add(callback)
 
-    def of(self, proxy_id: str) -> Collection[str] | None:
-        """Return the services that the sidecar uses, or None if a worker is too old to report them."""
-        return None if self._older_workers else self._expiries.get(proxy_id, {}).keys()
+    def of(self, proxy_id: str) -> Collection[str]:
+        """Return the services that the sidecar uses."""
+        return self._expiries.get(proxy_id, {}).keys()
 
     def take(self, idle_s: Mapping[str, Mapping[str, float]]) -> None:
         """Merge one worker's report, and release the services that no worker has used for `IDLE_S`."""
@@ -56,16 +54,6 @@ class ServiceUsage:
                 changed.append(proxy_id)
         if changed:
             self._subscribers.tell(changed)
-
-    async def follow_started(self, client: ControlClient) -> None:
-        """Follow a worker that this agent started. It is of an older release if the installation was downgraded."""
-        with suppress(Unreachable):
-            pong = await client.call(Ping(), timeout_s=CALL_TIMEOUT_S)
-            if isinstance(pong, Pong) and pong.protocol >= USAGE_PROTOCOL:
-                await self.follow(client)
-            else:
-                with self._handle_unsupported():
-                    await client.over.wait()
 
     async def follow(
         self, client: ControlClient, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED
@@ -87,13 +75,3 @@ class ServiceUsage:
         if isinstance(reply, UsageReply):
             self.take(reply.idle_s)
         return REPORT_INTERVAL_S
-
-    @contextmanager
-    def _handle_unsupported(self) -> Iterator[None]:
-        self._older_workers += 1
-        self._subscribers.tell(None)
-        try:
-            yield
-        finally:
-            self._older_workers -= 1
-            self._subscribers.tell(None)

@@ -7,7 +7,6 @@ import trio
 from msgspec.structs import replace
 
 from agent.dataplane.control import (
-    OUTDATED_PROTOCOL,
     Describe,
     DescribeReply,
     EndTap,
@@ -24,7 +23,6 @@ from agent.dataplane.control import (
 from agent.host.workers.edges import Workers
 from agent.host.workers.external_traffic import ExternalTraffic
 from agent.host.workers.place import Worker
-from mesh.agent_levels import LEVEL_0_8
 from mesh.errors import ConfigError, LimitExceeded, Refused, Unreachable
 from mesh.names import fold
 from mesh.proxy.description import Description
@@ -36,7 +34,6 @@ from mesh.traffic.ports import without_port
 from mesh.traffic.service_resources import parse_target
 
 CALL_TIMEOUT_S = 5.0
-WORKER_PROTOCOL = 4  # the first protocol version that supports these queries
 REPORTS_MAX = 4096  # per host and response; about 400 kB
 PASSED_OVER_MAX = 4096  # skipped endpoints reported per worker
 
@@ -106,7 +103,7 @@ class WorkerViews:
             raise Unreachable(
                 "No proxy worker is running: this agent has no sidecars, or its workers are still starting"
             )
-        return tuple(worker for worker in workers if worker.protocol >= WORKER_PROTOCOL)
+        return workers
 
     async def describe(self, service: str) -> tuple[Description, ...]:
         """Return each proxy worker's description of its listeners, upstream targets and endpoints.
@@ -120,9 +117,8 @@ class WorkerViews:
     async def hold_reports(self, proxy_id: str) -> list[HoldReport]:
         """Return each worker's report on a sidecar, or none unless all respond."""
         workers = self._supervisor.workers
-        able = tuple(worker for worker in workers if worker.protocol >= LEVEL_0_8)
         with contextlib.suppress(LimitExceeded, Unreachable):
-            replies = await _request_all(able, ReportHold(proxy_id=proxy_id))
+            replies = await _request_all(workers, ReportHold(proxy_id=proxy_id))
             if len(replies) == len(workers):
                 return [reply.report for reply in replies.values() if isinstance(reply, HoldReply)]
         return []
@@ -130,8 +126,7 @@ class WorkerViews:
     async def reports(self, service: str, node: str) -> tuple[TargetReport, ...]:
         """Return the local sidecars' statistics for the upstream `service`. `node` is this host's name."""
         found = [one for one in self._external.reports(node) if _is_target_of(one.target, service)]
-        workers = tuple(worker for worker in self._supervisor.workers if worker.protocol >= WORKER_PROTOCOL)
-        for reply in (await _request_all(workers, Describe(towards=service))).values():
+        for reply in (await _request_all(self._supervisor.workers, Describe(towards=service))).values():
             if isinstance(reply, DescribeReply):
                 found.extend(_reports(reply.description, service, node))
         return tuple(found[:REPORTS_MAX])
@@ -140,9 +135,7 @@ class WorkerViews:
         """Return the connections that use an old protocol or route, or None unless all workers report theirs."""
         workers = self._supervisor.workers
         try:
-            replies = await _request_all(
-                tuple(one for one in workers if one.protocol >= OUTDATED_PROTOCOL), FindOutdated(request)
-            )
+            replies = await _request_all(workers, FindOutdated(request))
         except (LimitExceeded, Unreachable):
             return None
         if len(replies) < len(workers):

@@ -6,13 +6,10 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
-from mesh.model.catalog import Proxy
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.host_workloads import KIND_KEY, WorkloadSpec
 from mesh.model.query import ListScopedEntries, ReadOptions
 from mesh.model.scopes import MESH_WIDE, label_scope
-from mesh.proxy_settings import ProxySettings
-from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.resources.names import labels_of
 from mesh.traffic.graph import by_name
 
@@ -27,5 +24,4 @@ async def would_enforce_egress(backend: Backend, spec: WorkloadSpec, config: Eff
         for scope in (MESH_WIDE, *(label_scope(*pair) for pair in labels.pairs)):
             entries += (await backend.read(ListScopedEntries(scope), ReadOptions())).value
         config = await offload({}, partial(ConfigCompiler().compile, by_name(entries)), rows=len(entries))
-    settings = ProxySettings(with_defaults(Proxy(spec.service), config).config)
-    return settings.workload_egress and config.workload(spec.service, labels).mesh_only.value
+    return config.workload(spec.service, labels).mesh_only.value

@@ -116,7 +116,7 @@ class Workloads:
     # ---- records
 
     def attach_restored(self) -> None:
-        """Attach the previous agent's workloads to their records. This creates those after an upgrade from 0.6.0."""
+        """Attach the previous agent's workloads to their records, and create the records that are missing."""
         for service in self._host.state.services():
             workload_id = service.service_id.removesuffix(ASIDE_SUFFIX)
             if service.service in self.records.by_name or self._host.sidecars.was_served(workload_id + SIDECAR_SUFFIX):

@@ -42,16 +42,13 @@ class Slot(msgspec.Struct, frozen=True):
     number: int
 
 
-class _DialOptions(msgspec.Struct, frozen=True, kw_only=True):
-    is_udp: bool = False
-
-
-class Dial(_DialOptions, frozen=True, tag=True):
+class Dial(msgspec.Struct, frozen=True, tag=True):
     """A request for `count` unconnected sockets."""
 
     namespace: str
     is_ipv6: bool
     count: int
+    is_udp: bool = False
 
 
 class Listen(msgspec.Struct, frozen=True, tag=True):

@@ -8,7 +8,7 @@ With `-port auto`, so are those at the port that the unit has left, unless a pro
 
 A registration does not name its process, so it belongs to the run during which it has arrived. Root's process can
 report a crash after the next run has registered, and an agent misses the stops while it is down. The times of the
-starts then decide. Before 0.9.0 those were not reported, and only the latest registration counts as the next run's.
+starts then decide. Without those times, only the latest registration counts as the next run's.
 If the count of restarts shows that whole runs went unreported, each registration of that period has its own run.
 """
 
@@ -23,7 +23,7 @@ from mesh.model.host_workloads import KIND_KEY, WorkloadSpec, is_superseded
 from mesh.names import fold
 
 AGENT_START: Final = 0  # the sequence number before that of the first request
-UNORDERED: Final = -(2.0**34)  # that of a registration in a configuration file, or from an agent before 0.9.0
+UNORDERED: Final = -(2.0**34)  # that of a registration in a configuration file, or one without a stored time
 SUPERSEDED_MAX: Final = 32  # for each service
 _ENDS_MAX: Final = 32
 

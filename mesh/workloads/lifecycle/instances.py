@@ -38,7 +38,7 @@ class InstanceRecord(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str = ""
     port: int = 0
-    labels: Labels | None = None  # of the latest run at that port; 0.7.0 did not store them
+    labels: Labels | None = None  # of the latest run at that port, if they are known
     takes_calls: bool = True
     maintenance: str = ""  # the operator's reason
     crash: Crash | None = None

@@ -167,11 +167,9 @@ class Planner:
     def _link(self, workload: Workload, spec: WorkloadSpec, registered: Registered | None) -> Link:
         """Return a workload's link. Without a claim, the kernel refuses calls to a stopped unit as without Mesh."""
         claims = bool(spec.port_access and spec.ports and (spec.is_listening or self._holds.of(workload.id)))
-        if claims and (spec.port_access == "leaving" or not self._host.is_serving(workload.id)):  # no setting decides
+        if claims and (spec.port_access == "leaving" or not self._host.is_serving(workload.id)):
             has_claim = registered is not None and DISCOVERED_KEY in registered.sidecar.meta
             claims = has_claim and not workload.has_released_claim
-        elif claims and spec.port_access == "open":
-            claims = self._host.settings(workload.id).capture_open_ports
         return self._host.link(workload.id, spec, claims_port=claims)
 
     def _choose(self, workload_id: str, spec: WorkloadSpec) -> Instance | None:
@@ -210,8 +208,7 @@ class Planner:
             if instance.record.name and (check or instance.record.maintenance):
                 registered = self._host.registered(instance.workload_id)
                 if registered and registered.proxy.network_namespace:
-                    is_kept = self._host.settings(instance.workload_id).keep_container_maintenance
-                    instance.record = replace(instance.record, maintenance=check.notes if check and is_kept else "")
+                    instance.record = replace(instance.record, maintenance=check.notes if check else "")
 
     def _accept(self, workload: Workload, instance: Instance) -> None:
         """End the attempt. A request may have replaced or removed the workload while its write was in flight."""
@@ -328,8 +325,8 @@ class Planner:
     def _deregister(self, workload_id: str) -> Deregister:
         if registered := self._host.registered(workload_id):
             self._note_maintenance(registered.entry.service)
-            is_kept = registered.proxy.network_namespace and self._host.settings(workload_id).keep_container_maintenance
-            if self._host.check(SERVICE_MAINTENANCE_PREFIX + workload_id) and not is_kept:
+            is_container = bool(registered.proxy.network_namespace)
+            if self._host.check(SERVICE_MAINTENANCE_PREFIX + workload_id) and not is_container:
                 text = f"the maintenance mode of {workload_id} has ended, because it is no longer registered"
                 self._emit(Log(text=text, is_warning=True))
         return Deregister(workload_id=workload_id)

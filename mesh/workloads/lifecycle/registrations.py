@@ -23,7 +23,7 @@ from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
 from mesh.workloads.bypasses import TRUSTED
 
 META_PAIRS_MAX: Final = 56  # of the operator and the application; the rest of a registration's 64 are for Mesh
-# These are a unit's identity and settings, not labels. Servers and older agents read them without knowing an author.
+# These are a unit's identity and settings, not labels. Servers read them without knowing an author.
 _SETTING_KEYS: Final = (NAMESPACE_KEY, SERVICE_ACCOUNT_KEY, "app", EXTERNAL_SOURCE, HOLD_KEY, TRUSTED)
 _SETTING_PREFIXES: Final = ("mesh-", "kubernetes-")
 _PORT_UNKNOWN: Final = (
@@ -39,7 +39,7 @@ class Description(msgspec.Struct, frozen=True, kw_only=True):
     tags: tuple[str, ...] = ()
     meta: dict[str, str] = {}
     weights: Weights = Weights()
-    author: Author = _ANONYMOUS  # 0.8.0 stored none
+    author: Author = _ANONYMOUS
 
     @property
     def selectable_tags(self) -> tuple[str, ...]:

@@ -14,12 +14,11 @@ from mesh.ca.key_pairs import matching_key_pem
 from mesh.causes import Cause, Caused
 from mesh.errors import ConfigError
 from mesh.gateways.model import Gateway, Listener, Status
-from mesh.gateways.reports import CHECK_NAME, LoadedCertificate, problems_in, report_of_json, reports_of
+from mesh.gateways.reports import LoadedCertificate, listener_problems, reports_of
 from mesh.gateways.sockets import Member
 from mesh.gateways.status import gateway_status, problems_of
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Service
-from mesh.model.check import GatewayReport
 from mesh.proxy.resources import ListenerKey
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
@@ -41,7 +40,7 @@ def test_a_socket_that_cannot_be_opened_is_reported_by_its_cause(cause, reason):
     member = Member(Gateway(Source("Gateway", "edge"), ()), Listener("web", 80, "http"))
     wanted, closed = Wanted({}, members={("::1", 80): (member,)}), {ListenerKey("::1", 80): Caused("reworded", cause)}
     report = serving_report(wanted, (), closed)
-    assert [one.reason for one in problems_in(report.output)] == [reason]
+    assert [one.reason for one in listener_problems(report.details)] == [reason]
     assert [one.cause for one in report.problems] == [cause]
 
 
@@ -95,7 +94,7 @@ def test_the_hint_to_start_a_gateway_has_its_namespace():
     assert "`mesh gateway blog -n news`" in problems_of(gateway_status(Status(), blog, ()))[0]
 
 
-OUTPUT_OF_0_6 = """\
+OUTPUT = """\
 Gateway default/edge listener web: PortUnavailable: in use
 ListenerSet default/expose.b: https: InvalidCertificateRef: no Secret
 Listening on [::1]:443 (https): ListenerSet default/expose.a listener https
@@ -115,14 +114,8 @@ def troubled_report():
     return serving_report(wanted, (ListenerKey("::1", 443),), {ListenerKey("::1", 80): "in use"})
 
 
-def test_the_output_of_0_6_0_gives_the_same_report_and_is_still_written():
-    report = troubled_report()
-    assert report.output == OUTPUT_OF_0_6
-    assert report_of_json({"Name": CHECK_NAME, "Output": OUTPUT_OF_0_6}) == report.published
-
-
-def test_the_output_of_an_applications_check_is_no_report():
-    assert report_of_json({"Name": "web responds", "Output": OUTPUT_OF_0_6}) == GatewayReport()
+def test_the_output_has_a_line_for_each_problem_listener_and_certificate():
+    assert troubled_report().output == OUTPUT
 
 
 async def test_a_report_needs_no_output():

@@ -6,7 +6,7 @@ import socket
 
 import pytest
 
-from mesh.gateways.reports import problems_in, report_of_json
+from mesh.gateways.reports import listener_problems, report_of_json
 from tests.support.agents.processes import wait_until
 from tests.support.gateways import gateway_api, ingresses
 from tests.support.gateways.gateway_agent import gateway_mesh
@@ -71,7 +71,7 @@ def test_a_port_in_use_is_reported_once_and_opened_when_it_is_free(mesh):
     with socket.create_server((mesh.addresses["edge"], 8081)):
         mesh.apply(ingress("edge", (80, "web"), (8081, "web")))
         check = mesh.wait_output("PortUnavailable", "edge")
-        [problem] = problems_in(check["Output"])
+        [problem] = listener_problems(report_of_json(check))
         assert (check["Status"], problem.source.name) == ("warning", "edge")
         assert "port 8081: Address already in use" in problem.message
         assert mesh.request(80, host="web.example", gateway="edge").status == 200

@@ -6,7 +6,7 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from agent.common.definitions import ServiceDefinition, check_definition, service_definition
+from agent.common.definitions import check_definition, service_definition
 from agent.host.services import local_files
 from agent.host.services.entries import truncate_output
 from agent.host.services.local_state import HOLD_S, LocalState
@@ -15,10 +15,8 @@ from agent.host.sidecars.registrations import Registrations
 from agent.host.workloads.definition import workload_definition
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest, NotFound, StorageFailed
-from mesh.model.catalog import Service
 from mesh.model.check import NODE_MAINTENANCE_ID, SIDECAR_LISTENING_NAME, CheckDefinition
 from mesh.model.host_workloads import WorkloadSpec
-from mesh.proxyconfig.gateway_settings import is_managed
 from tests.support.agents.clusters import until
 
 # The machine that runs the suite may be busy: slowness is not a failure.
@@ -105,16 +103,6 @@ async def test_a_sidecar_gets_its_listening_check_when_only_its_service_is_regis
     await state.add_service(service_definition({"Name": "job", **SIDECAR}))
     await state.add_service(service_definition({"Name": "job", "Port": 80}))
     assert check_types(state) == check_types(await restored(tmp_path)) == ["tcp", "alias"]
-
-
-async def test_a_stored_listening_check_of_a_service_without_a_port_is_not_restored(tmp_path: Path) -> None:
-    state = await restored(tmp_path)
-    await state.add_service(service_definition({"Name": "job", **SIDECAR}))
-    sidecar, files = state.service("job-sidecar-proxy"), local_files.LocalFiles(tmp_path)
-    listening = check_definition({"ID": "service:job-sidecar-proxy:1", "Name": SIDECAR_LISTENING_NAME, **TCP})
-    stored = local_files.StoredService(sidecar, (listening, state.definition("service:job-sidecar-proxy:2")), "job")
-    await files.apply([files.service(sidecar.service_id, stored)])
-    assert check_types(await restored(tmp_path)) == ["alias"]
 
 
 async def test_ids_are_case_insensitive() -> None:
@@ -398,24 +386,6 @@ async def test_a_service_keeps_its_registration_token_across_a_restart(tmp_path)
     assert (again.token_of("web"), again.token_of("own")) == ("sent", "own")
     assert all(path.stat().st_mode & 0o777 == 0o600 for path in (tmp_path / "services").iterdir())
     assert "sent" not in repr(service_definition({"Name": "web", "Token": "sent"}))
-
-
-async def test_a_mesh_gateway_that_an_earlier_release_stored_is_not_run_until_it_is_registered_again(tmp_path):
-    gateway = ServiceDefinition(Service("wan", "wan", "mesh-gateway", port=8443))
-
-    async def restored():
-        state = LocalState("n1", Runtime(), data_dir=tmp_path)
-        await state.restore()
-        return state
-
-    await (await restored()).add_service(gateway)
-    (path,) = (tmp_path / "services").iterdir()
-    path.write_text(path.read_text().replace(',"runs_mesh_gateways":true', ""))
-    state = await restored()
-    assert not is_managed(state.service("wan"))
-
-    await state.add_service(gateway)
-    assert is_managed((await restored()).service("wan"))
 
 
 @pytest.mark.parametrize("is_ended", [False, True])

@@ -11,7 +11,6 @@ from agent.host.services.synchronizer import Synchronizer
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Node, Service
-from mesh.model.check import CheckDefinition
 from mesh.model.query import GetNodeServices, ReadOptions
 from tests.support.state.state_backend import MemoryBackend
 
@@ -44,28 +43,11 @@ def test_the_service_of_the_servers_is_rejected(body):
         service_definition(body)
 
 
-def test_a_file_of_an_earlier_release_loads_with_its_check_renamed():
+def test_an_operators_file_loads_with_its_check_renamed():
     with collect_warnings(lenient=True) as notices:
         definition = service_definition({"Name": "web", "Check": {"CheckID": "serfHealth", "TTL": "1m"}})
     assert [check.check_id for check in definition.checks] == ["renamed:serfHealth"]
     assert "is reserved" in notices[0]
-
-
-async def test_stored_checks_give_up_reserved_ids_for_good_and_maintenance_stays(tmp_path):
-    state = LocalState("n1", Runtime(), data_dir=tmp_path)
-    taken = CheckDefinition("c", "_NODE_maintenance", "web", ttl_s=60.0, status="passing")
-    await state.add_service(ServiceDefinition(Service("web", "web"), (taken,)))
-    await state.add_check(CheckDefinition("c", "serfHealth", "web", ttl_s=60.0))
-    await state.add_check(CheckDefinition("c", "_service_maintenance:web", "web", status="critical"))
-    for _ in range(2):
-        state = LocalState("n1", Runtime(), data_dir=tmp_path)
-        await state.restore()
-        ids = [check.check_id for check in state.checks()]
-        assert ids == ["_service_maintenance:web", "renamed:_NODE_maintenance", "renamed:serfHealth"]
-    await state.remove_check("renamed:serfHealth")
-    state = LocalState("n1", Runtime(), data_dir=tmp_path)
-    await state.restore()
-    assert len(state.checks()) == 2
 
 
 async def test_a_stored_service_named_consul_stays_out_of_the_catalog(nursery, autojump_clock, caplog):

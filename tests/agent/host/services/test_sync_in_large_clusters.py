@@ -4,7 +4,6 @@ import pytest
 import trio
 
 from agent.common.definitions import service_definition
-from agent.common.rpc.failures import unknown_to_server
 from agent.host.services.local_state import LocalState
 from agent.host.services.synchronizer import SERVER_APPEARED_STAGGER_S, Synchronizer
 from agent.system.reconnection import HOLD_S, Reconnection
@@ -54,10 +53,6 @@ async def synced(nursery: trio.Nursery) -> Agent:
     return agent
 
 
-def too_old() -> bytes:
-    raise unknown_to_server("a server", "node_digest")
-
-
 async def test_an_unchanged_catalog_is_compared_as_often_as_before_but_not_read_again(autojump_clock, nursery):
     agent = await synced(nursery)
     reads = len(agent.backend.options)
@@ -66,7 +61,7 @@ async def test_an_unchanged_catalog_is_compared_as_often_as_before_but_not_read_
     assert (len(agent.backend.options), agent.digests >= 5) == (reads, True)
 
 
-@pytest.mark.parametrize("respond", [None, bytes, too_old], ids=["current", "lagging", "older"])
+@pytest.mark.parametrize("respond", [None, bytes], ids=["current", "lagging"])
 async def test_a_deletion_is_repaired_by_the_next_full_sync_with_any_server(autojump_clock, nursery, respond):
     agent = await synced(nursery)
     agent.respond = respond or agent.digest

@@ -7,7 +7,6 @@ import trio
 import trio.testing
 from msgspec.structs import replace
 
-from agent.cluster.state.backends.formats import require_known
 from agent.common.definitions import check_definition, service_definition
 from agent.host.checks.runner import CheckRunner
 from agent.host.services.local_state import LocalState
@@ -15,9 +14,8 @@ from agent.host.services.synchronizer import RETRY_S_MAX, WRITTEN_S_MAX, Synchro
 from agent.system.runtime import Runtime
 from mesh.errors import NoLeader, PermissionDenied, TooNew, Unreachable
 from mesh.model.catalog import Node, Service
-from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, GatewayReport
+from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check
 from mesh.model.command import Command, CommandResult, Deregister, Register, Rejected
-from mesh.model.formats import ADDITIONS, LEVEL, level_of
 from mesh.model.query import GetNodeServices, ListNodeChecks, ReadOptions
 from tests.support.state.state_backend import MemoryBackend
 
@@ -318,7 +316,7 @@ async def test_a_flush_does_not_wait_long_for_unreachable_servers_and_notices_th
     assert (await agent.checks())["service:web-1"].status == "passing"
 
 
-@pytest.mark.parametrize("is_raised", [False, True])  # by a server that judges it, or as an older one would lose part
+@pytest.mark.parametrize("is_raised", [False, True])  # by the state machine, or while a server cannot apply it
 async def test_a_denied_registration_is_retried_only_by_a_full_sync_and_blocks_nothing(
     is_raised: bool, autojump_clock: Clock, caplog: pytest.LogCaptureFixture
 ) -> None:
@@ -410,24 +408,6 @@ def test_sync_intervals_grow_with_the_cluster(nodes: int, scale: int) -> None:
     assert cluster_scale(nodes) == scale
 
 
-async def test_a_sidecars_named_ports_wait_for_servers_that_can_store_them(agent: Agent, autojump_clock: Clock) -> None:
-    server_level, apply = ADDITIONS.index("Proxy.local_service_ports"), agent.backend.apply
-
-    async def apply_if_known(command: Command) -> CommandResult:
-        require_known(level_of(command), {"s1": server_level})
-        return await apply(command)
-
-    agent.backend.apply = apply_if_known
-    ports = [{"Name": "http", "Port": 80}, {"Name": "grpc", "Port": 81}]
-    await agent.state.add_service(service_definition({"Name": "api", "Ports": ports, **SIDECAR}))
-    await trio.sleep(1)
-    proxy = (await agent.services())["api-sidecar-proxy"].proxy
-    assert (proxy.local_service_port, proxy.local_service_ports) == (80, ())
-    server_level = LEVEL
-    await trio.sleep(180)
-    assert len((await agent.services())["api-sidecar-proxy"].proxy.local_service_ports) == 2
-
-
 async def test_a_mesh_gateway_is_authorized_only_by_its_own_token(agent: Agent, autojump_clock: Clock) -> None:
     granted, apply = set(), agent.backend.apply
 
@@ -451,21 +431,3 @@ async def test_a_mesh_gateway_is_authorized_only_by_its_own_token(agent: Agent, 
     await agent.state.add_service(service_definition(body | {"Port": 443}), token="t")
     await trio.sleep(180)
     assert (await agent.services())["wan"].proxy.authorized
-
-
-async def test_a_gateways_report_waits_for_servers_that_can_store_it(agent: Agent, autojump_clock: Clock) -> None:
-    server_level, apply = 116, agent.backend.apply  # that of 0.6.0
-
-    async def apply_if_known(command: Command) -> CommandResult:
-        require_known(level_of(command), {"s1": server_level})
-        return await apply(command)
-
-    agent.backend.apply, report = apply_if_known, GatewayReport(listening=("edge",))
-    await agent.state.add_service(service_definition(WEB))
-    agent.state.update_check("service:web-1", status="passing", output="text", gateway=report)
-    await trio.sleep(1)
-    stored = (await agent.checks())["service:web-1"]
-    assert (stored.status, stored.output, stored.gateway) == ("passing", "text", None)
-    server_level = LEVEL
-    await trio.sleep(180)
-    assert (await agent.checks())["service:web-1"].gateway == report

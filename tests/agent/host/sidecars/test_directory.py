@@ -11,7 +11,7 @@ from mesh.model.catalog import Node, ServiceAddress, ServicePort, TransparentPro
 from mesh.model.command import ConfigEntrySet, EntriesApply, Register, VirtualIpsAssign, VirtualIpsBegin
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.resources import apply_change, difference
-from mesh.proxyconfig.virtual import PRELOAD_SERVICES
+from mesh.proxy_settings import ProxySettings
 from tests.support.sidecars.managed_sidecars import WEB, Agent, proxy_of, running, settle
 
 WEB_ID = "web-sidecar-proxy"
@@ -31,7 +31,7 @@ async def add_pod(backend, number):
 @pytest.fixture
 async def cluster(backend):
     await backend.apply(VirtualIpsBegin())
-    for number in range(1, PRELOAD_SERVICES + 2):
+    for number in range(1, ProxySettings.preload_services.default + 2):
         await add_pod(backend, number)
     return backend
 

@@ -11,7 +11,6 @@ from agent.dataplane.telemetry.filtered_logs import combined_log
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.proxy.access_log.conditions import COMPARISONS
 from mesh.proxy.access_log.connection import LoggedConnection, rejected_input_entry
-from mesh.proxy.access_log.values import response_code
 from mesh.proxyconfig.listener import listener_config
 from mesh.proxyconfig.render import render
 from tests.agent.host.sidecars.sidecar_inputs import facts
@@ -124,15 +123,7 @@ def logged(sidecar, listener):
     return sorted(lines)
 
 
-def logged_without_outputs(sidecar, side):
-    """Return the entries that the fields of 0.2.0 ask for, which are all that the oldest workers read."""
-    if not sidecar.access_log.path or side not in sidecar.logged_sides:
-        return set()
-    statuses = sidecar.logged_statuses
-    return {name for name, entry in ENTRIES.items() if statuses is None or response_code(entry) in statuses}
-
-
-def test_equivalent_filters_log_the_same_entries_and_older_workers_no_fewer():
+def test_equivalent_filters_log_the_same_entries():
     rng, results = random.Random(), set()
     for _ in range(RULE_SETS):
         resources = [[generate_rule(rng) for _ in range(rng.randint(1, 3))] for _ in range(rng.randint(1, 3))]
@@ -143,6 +134,5 @@ def test_equivalent_filters_log_the_same_entries_and_older_workers_no_fewer():
             for side, listener in (("inbound", sidecar.inbound), ("outbound", sidecar.outbound[0])):
                 lines = logged(sidecar, listener)
                 assert lines == expected.setdefault(side, lines), (form, side, defaults, resources)
-                assert {name for path, name in lines if path == MESH_LOG} <= logged_without_outputs(sidecar, side)
                 results.add(tuple(lines))
     assert len(results) > RULE_SETS // 5, "the generated rules must differ in their effect"

@@ -22,7 +22,7 @@ from tests.support.resources.egress_manifests import (
     tls_rule,
     virtual_service,
 )
-from tests.tools.record_release import run_in_release
+from tests.tools.record_release import RELEASES, run_in_release
 
 ROOT, WILDCARD = "istio-system", "*.pay.example"
 ADDRESSES = {ROOT: "192.0.2.1", "default": "192.0.2.2", "team-a": "192.0.2.3", "team-b": "192.0.2.4"}
@@ -222,11 +222,11 @@ def random_manifests(rng, *, has_routes=True):
 
 
 @pytest.mark.slow
-def test_no_call_that_0_8_0_encrypted_becomes_plaintext():
+def test_no_call_that_the_previous_release_encrypted_becomes_plaintext():
     rng = random.Random(random.getrandbits(32))
     cases = [random_manifests(rng) for _ in range(250)]
     script = Path(external_calls.__file__).read_text()
-    released = json.loads(run_in_release("174bd849", script, json.dumps(cases).encode()))
+    released = json.loads(run_in_release(RELEASES[-1], script, json.dumps(cases).encode()))
     encrypted = set()
     for manifests, before in zip(cases, released, strict=True):
         after = calls(manifests)

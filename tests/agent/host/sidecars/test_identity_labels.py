@@ -37,7 +37,7 @@ def from_kubernetes(manifest):
     return read_owned(manifest, applied(manifest))[0]
 
 
-def from_0_8(manifest):
+def without_writer(manifest):
     entry = applied(manifest)
     return replace(entry, body={name: value for name, value in entry.body.items() if name != "by_operator"})
 
@@ -51,9 +51,9 @@ def workload(*entries):
     [
         (applied, "shop", ALL),
         (from_kubernetes, "shop", ONLY_OTHERS),
-        (from_0_8, "shop", ONLY_OTHERS),
+        (without_writer, "shop", ONLY_OTHERS),
         (from_kubernetes, "istio-system", ALL),
-        (from_0_8, "istio-system", ALL),
+        (without_writer, "istio-system", ALL),
     ],
 )
 def test_the_writer_decides_which_overrides_reach_a_proxy(store, namespace, expected):

@@ -1,6 +1,5 @@
 """The ranks of instances. One that fails only in gossip is called while no other is healthy, in any cluster."""
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -10,7 +9,6 @@ from mesh.model.command import Deregister, Register
 from mesh.model.kubernetes_services import NOT_READY, STILL_SERVING
 from mesh.model.last_resort import IN_MAINTENANCE, PORT_CLOSED, STARTING, STOPPING
 from mesh.model.remotes import GatewayAddress
-from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.proxyconfig.alternatives import has_alternative
 from mesh.proxyconfig.endpoints import endpoint_id, endpoint_of
 from mesh.subscriptions.topics import sidecar_instance
@@ -135,17 +133,6 @@ def alias(output):
 def test_each_instance_has_one_rank(command, rank, without_mtls):
     meshed, plain = (endpoint_of(as_row(command), "", 0, only_passing=False, has_mtls=tls) for tls in (True, False))
     assert (meshed.rank, plain.rank, plain.doubtful) == (rank, without_mtls, False)
-
-
-@pytest.mark.parametrize(
-    ("rank", "before_ranks"),
-    [("last_resort", "healthy"), ("silent", "doubtful"), ("doubtful", "doubtful"), ("withdrawn", "failing")],
-)
-def test_the_older_fields_stand_in_for_a_rank(rank, before_ranks):
-    fields = msgspec.to_builtins(EndpointConfig("n1/api", "10.0.0.1", 21000).with_rank(rank))
-    assert msgspec.convert(fields, EndpointConfig).rank == rank
-    del fields["rendered_rank"]
-    assert msgspec.convert(fields, EndpointConfig).rank == before_ranks
 
 
 @pytest.mark.parametrize(("check", "rank"), [(MAINTENANCE, "withdrawn"), (FAILING, "failing")])

@@ -2,11 +2,10 @@
 
 import pytest
 
-from agent.interfaces.analysis import route_choice
 from agent.interfaces.analysis.route_choice import ListenerRoutes
 from mesh.http.head import RequestHead
 from mesh.model.match import RouteMatch
-from mesh.proxy.sidecar_config import FilterChain, GatewayListener, OutboundListener, SidecarConfig, TargetConfig
+from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SidecarConfig
 from mesh.proxyconfig.listener import chain_configs
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
 
@@ -20,9 +19,3 @@ def test_only_a_chain_for_outside_clients_takes_the_scheme_from_a_header(mesh_tl
     socket = GatewayListener("127.0.0.1", 8443, 443, (FilterChain("shop", "http", mesh_tls=mesh_tls, routes=ROUTES),))
     (chain,) = chain_configs(SidecarConfig("edge", "edge", "dc1", "", "", "", "", ()), socket)
     assert ListenerRoutes(chain).route_request(REQUEST).rule == rule
-
-
-@pytest.mark.parametrize(("edge", "rule"), [(True, "secure"), (False, "other")])
-def test_the_released_class_routes_a_listener_of_the_wire_format(edge, rule):
-    listener = OutboundListener("127.0.0.1", 9191, TargetConfig("shop", ()), "http", routes=ROUTES)
-    assert route_choice.OutboundSidecar(listener, "web", (), edge=edge).route_request(REQUEST).rule == rule

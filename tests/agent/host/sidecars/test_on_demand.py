@@ -7,8 +7,9 @@ from agent.host.workers.usage import IDLE_S, ServiceUsage
 from mesh.model.catalog import AddressedService, Node, ServiceAddress, ServiceAddresses, TransparentProxy
 from mesh.model.command import ConfigEntrySet, Register, VirtualIpsBegin
 from mesh.model.config_entry import ConfigEntry
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
-from mesh.proxyconfig.virtual import PRELOAD_SERVICES, VirtualListeners
+from mesh.proxyconfig.virtual import VirtualListeners
 from tests.support.sidecars.managed_sidecars import (
     API_UPSTREAM,
     WEB,
@@ -80,7 +81,7 @@ async def test_a_small_mesh_and_declared_upstreams_are_loaded_in_advance(autojum
     async with running(Agent(mesh, WEB, web, usage=ServiceUsage())) as agent:
         await settle()
         assert loaded(agent) == {"api", "db", "backup"}
-        for number in range(PRELOAD_SERVICES):
+        for number in range(ProxySettings.preload_services.default):
             await mesh.apply(Register(Node("more", "10.0.1.1"), proxy_of(f"s{number}")))
         await settle()
         assert loaded(agent) == {"api"}
@@ -88,7 +89,7 @@ async def test_a_small_mesh_and_declared_upstreams_are_loaded_in_advance(autojum
             ConfigEntrySet(ConfigEntry("proxy-defaults", "global", {"Config": {"preload_services": 1024}}))
         )
         await settle()
-        assert len(loaded(agent)) == PRELOAD_SERVICES + 3
+        assert len(loaded(agent)) == ProxySettings.preload_services.default + 3
 
 
 async def test_an_invalid_limit_is_reported(autojump_clock, mesh):

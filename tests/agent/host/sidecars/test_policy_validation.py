@@ -3,19 +3,17 @@
 import json
 import re
 
-import msgspec
 import pytest
 
 from agent.common.definitions.resources import read_resources
-from mesh.authz import Policy, SourceRule, rule_problems
+from mesh.authz import Policy, rule_problems
 from mesh.http.head import RequestHead
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.permission import Permission
 from mesh.resources.document import Document, document_of, entry_of
 from mesh.resources.istio.authorization import stored_policy
 from mesh.resources.istio.authorization_manifest import POLICY_VALUES_MAX
 from mesh.resources.names import labels_of
-from mesh.wire import Codec, encode
+from mesh.wire import encode
 from tests.support.resources.effective import effective
 from tests.support.resources.security_resources import DENY_ADMIN, applied, manifest, selector, stored
 
@@ -269,19 +267,6 @@ def test_an_agent_without_dry_runs_finds_a_policy_without_effect():
         "notes",
         "by_namespace",
     }
-
-
-def test_a_worker_that_does_not_know_policies_denies_every_caller():
-    class ReleasedRule(msgspec.Struct):
-        source: str
-        action: str | None
-        permissions: tuple[Permission, ...] = ()
-        audit: bool = False
-        precedence: int = 9
-
-    sent = encode(rules_of(applied(KIND, DENY_ADMIN), intentions=[SourceRule("web", "allow")]))
-    understood = [SourceRule(**msgspec.structs.asdict(one)) for one in Codec(list[ReleasedRule]).decode(sent)]
-    assert not verdict(understood, b"/admin").allowed
 
 
 def test_http_rules_on_a_tcp_service_are_reported():

@@ -5,10 +5,9 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.chain_check import check_chains
-from agent.common.rpc.failures import unknown_to_server
 from agent.host.sidecars.inputs import CONCURRENT_QUERIES_MAX
 from agent.host.sidecars.remote_reads import IMPORT_WAIT_S, POLL_S, REMOTE_QUERIES
-from mesh.errors import Refused
+from mesh.errors import PermissionDenied, Refused
 from mesh.model.catalog import PEER_PREFIX, Node, Proxy, Service, ServiceAddress, ServicePort, Upstream, Weights
 from mesh.model.check import Check
 from mesh.model.command import (
@@ -274,19 +273,19 @@ async def test_entries_that_name_remote_services_are_validated(backend):
         await checked("service-splitter", "shop", Splits=to("api@peer=east"))
 
 
-async def test_older_servers_delay_nothing_and_their_upgrade_is_noticed(autojump_clock, backend, monkeypatch):
+async def test_denied_queries_delay_nothing_and_a_later_permission_is_noticed(autojump_clock, backend, monkeypatch):
     read = backend.read
 
-    async def read_as_older_server(query, options):
+    async def deny(query, options):
         if isinstance(query, REMOTE_QUERIES):
             await trio.lowlevel.checkpoint()
-            raise unknown_to_server("the server", "unknown query")
+            raise PermissionDenied("Permission denied")
         return await read(query, options)
 
     await register_api(backend)
     await imports(backend, DC2, row("10.2.0.1"))
     await write(backend, "service-resolver", "api", Failover={"*": {"Datacenters": ["dc2"]}})
-    monkeypatch.setattr(backend, "read", read_as_older_server)
+    monkeypatch.setattr(backend, "read", deny)
     async with caller(backend, API) as agent:
         await settle()
         assert places(agent) == [(0, "10.0.0.1")]

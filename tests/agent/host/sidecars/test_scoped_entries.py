@@ -7,10 +7,8 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.follow import WAIT_S
-from agent.common.rpc.failures import error_to_failure, failure_to_error
-from agent.host.sidecars.inputs import OLDER_SERVERS_POLL_S
 from agent.host.sidecars.scopes import LABEL_SCOPES_MAX
-from mesh.errors import NoLeader, ProtocolError
+from mesh.errors import NoLeader
 from mesh.model.catalog import Upstream
 from mesh.model.command import EntriesApply, VirtualIpsBegin
 from mesh.model.config_entry import RESOURCE, ConfigEntry
@@ -30,9 +28,8 @@ ROUND_TRIP_S = 0.05  # longer than the manager waits for more changes
 class Link:
     """An agent's view of the servers: it records the entries received, and a new scope takes a round trip."""
 
-    def __init__(self, backend, *, is_old: bool = False) -> None:
+    def __init__(self, backend) -> None:
         self.backend = backend
-        self.is_old = is_old
         self.is_down = False
         self.received: list[str] = []
         self.queries: set[str] = set()
@@ -49,12 +46,9 @@ class Link:
         if self.is_down:
             self._known.clear()
             raise NoLeader("No cluster leader")
-        if isinstance(query, ListScopedEntries):
-            if self.is_old:
-                raise failure_to_error(error_to_failure(1, ProtocolError("undecodable message")), "10.0.0.9:8300")
-            if query not in self._known:
-                await trio.sleep(ROUND_TRIP_S)
-                self._known.add(query)
+        if isinstance(query, ListScopedEntries) and query not in self._known:
+            await trio.sleep(ROUND_TRIP_S)
+            self._known.add(query)
         result = await self.backend.read(query, options)
         if isinstance(query, ListScopedEntries | ListConfigEntries):
             self.received += [entry.name for entry in result.value] or ["nothing"]
@@ -132,9 +126,9 @@ def comparable(agent: Agent):
 
 
 async def assert_same_as_from_all_entries(backend, sidecar, writes, *, default_allow: bool = True) -> None:
-    """Apply each write, and compare an agent that follows scopes with one whose servers only have kinds."""
+    """Apply each write, and compare an agent that follows scopes with one that follows kinds, as a server does."""
     scoped = Agent(Link(backend), WEB, sidecar, default_allow=default_allow)
-    whole = Agent(Link(backend, is_old=True), WEB, sidecar, default_allow=default_allow)
+    whole = Agent(Link(backend), WEB, sidecar, default_allow=default_allow, scoped=False)
     async with running(scoped), running(whole):
         await settle(2)
         for write in writes:
@@ -236,25 +230,3 @@ async def test_an_outage_causes_no_queries_besides_those_that_are_followed(autoj
             link.is_down = is_down
             await settle(2 * WAIT_S)
         assert link.queries == followed
-
-
-async def test_an_agent_follows_all_entries_only_while_its_servers_are_too_old(autojump_clock, backend):
-    await backend.apply(EntriesApply((route("api", "db"),)))
-    link = Link(backend, is_old=True)
-
-    async def receives_unrelated(name: str) -> bool:
-        await backend.apply(EntriesApply((ConfigEntry("service-defaults", name),)))
-        await settle(1)
-        return name in link.received
-
-    async with running(Agent(link, WEB, WEB_PROXY)) as agent:
-        await settle(1)
-        assert agent.served().outbound[0].protocol == "http"
-        assert await receives_unrelated("first")
-        link.is_old = False
-        await settle(2 * OLDER_SERVERS_POLL_S)
-        assert not await receives_unrelated("second")
-        link.is_old = True
-        await settle(2 * WAIT_S)
-        assert await receives_unrelated("third")
-        assert all(config.sidecars == agent.worker.configs[0].sidecars for config in agent.worker.configs)

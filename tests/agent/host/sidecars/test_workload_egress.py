@@ -10,7 +10,6 @@ from mesh.model.egress import RoutedPorts
 from mesh.model.intention import Intention
 from mesh.proxy.external_match import HTTP2_CLIENT, PortHosts, is_among
 from mesh.proxyconfig.plain_names import awaited_services
-from mesh.proxyconfig.workload_egress import RULES_IGNORED
 from tests.agent.host.sidecars.egress_listeners import rendered
 from tests.support.resources.egress_manifests import collector_settings, manifest, service_entry, tls_rule
 
@@ -25,16 +24,14 @@ LEARNING = {CLUSTER_DEFAULTS: ConfigEntry(*CLUSTER_DEFAULTS, {}, meta={"mesh-lea
     ("manifests", "calls", "mode"),
     [((PAY,), (), "direct"), ((PAY,), DENY, "redirect"), ((ONLY_LISTED,), (), "enforce")],
 )
-def test_rules_apply_only_after_the_cluster_has_opted_in(manifests, calls, mode):
-    assert rendered(*manifests, calls=calls, workload_egress=True)[0].config.egress_mode == mode
-    before = rendered(*manifests, calls=calls)[0]
-    assert (before.config.egress_mode, RULES_IGNORED in before.warnings) == ("direct", mode != "direct")
+def test_the_rules_decide_the_egress_mode(manifests, calls, mode):
+    assert rendered(*manifests, calls=calls)[0].config.egress_mode == mode
 
 
 def test_learning_neither_applies_nor_lifts_a_rule():
-    result, transparent, hosts = rendered(PAY, ONLY_LISTED, calls=DENY, general=LEARNING)
+    result, transparent, hosts = rendered(PAY, general=LEARNING)
     assert (result.config.egress_mode, transparent.mesh_only, transparent.denied, hosts) == ("observe", False, (), {})
-    assert rendered(ONLY_LISTED, general=LEARNING, workload_egress=True)[0].config.egress_mode == "enforce"
+    assert rendered(ONLY_LISTED, general=LEARNING)[0].config.egress_mode == "enforce"
 
 
 def test_learning_only_intentions_leaves_external_calls_direct():
@@ -43,8 +40,8 @@ def test_learning_only_intentions_leaves_external_calls_direct():
 
 
 def test_a_deny_concerns_only_its_ports_except_during_learning():
-    assert rendered(PAY, calls=DENY, workload_egress=True)[0].config.egress_ports == (80,)
-    assert rendered(PAY, calls=DENY, workload_egress=True, general=LEARNING)[0].config.egress_ports == ()
+    assert rendered(PAY, calls=DENY)[0].config.egress_ports == (80,)
+    assert rendered(PAY, calls=DENY, general=LEARNING)[0].config.egress_ports == ()
 
 
 def test_learning_recognizes_listed_wildcards_and_networks():
@@ -60,7 +57,7 @@ def test_an_intention_for_an_external_host_awaits_no_service():
     assert awaited_services((), DENY) == ()
 
 
-def test_a_label_needs_no_opt_in_and_hides_all_other_hosts():
+def test_a_label_hides_all_other_hosts():
     result, transparent, hosts = rendered(PAY, egress_hosts=["pypi.example", "db.example:5432"])
     assert (result.config.egress_mode, transparent.mesh_only, transparent.outside) == ("enforce", True, ())
     assert set(hosts) == {("pypi.example", 80), ("pypi.example", 443), ("db.example", 5432)}
@@ -98,7 +95,6 @@ POOL = {"host": "bank.example", "trafficPolicy": {"connectionPool": {"tcp": {"ma
 MESH_WIDE = manifest("DestinationRule", "all", POOL | {"host": "*"}, "istio-system")
 
 
-@pytest.mark.parametrize("has_opted_in", [False, True])
 @pytest.mark.parametrize(
     ("rules", "encrypted", "others"),
     [
@@ -113,9 +109,8 @@ MESH_WIDE = manifest("DestinationRule", "all", POOL | {"host": "*"}, "istio-syst
         ((MESH_WIDE, tls_rule("bank.example", selector={"app": "other"})), (), ()),
     ],
 )
-def test_only_hosts_with_rules_are_redirected_and_only_tls_needs_no_opt_in(rules, encrypted, others, has_opted_in):
-    result, transparent, hosts = rendered(BANK, PAY, ONLY_LISTED, *rules, workload_external_routes=has_opted_in)
-    others = others if has_opted_in else ()
+def test_only_hosts_with_rules_are_redirected(rules, encrypted, others):
+    result, transparent, hosts = rendered(BANK, PAY, *rules)
     assert result.config.routed_ports == RoutedPorts(encrypted=encrypted, others=others)
     assert set(hosts) == {("bank.example", port) for port in (*encrypted, *others)}
     assert (result.config.egress_mode, transparent.mesh_only) == ("direct", False)
@@ -143,7 +138,7 @@ def test_tls_origination_neither_takes_nor_closes_the_connections_to_other_hosts
 )
 def test_tls_for_exports_alone_redirects_no_https_calls(kind, collector, port, protocol, routes, is_redirected):
     rules = service_entry("bank.example", protocol, port), tls_rule("bank.example"), *routes
-    result = rendered(collector_settings(collector, port, kind), *rules, workload_external_routes=True)[0]
+    result = rendered(collector_settings(collector, port, kind), *rules)[0]
     assert result.config.routed_ports == RoutedPorts(encrypted=(port,) if is_redirected else ())
 
 
@@ -152,7 +147,7 @@ def test_tls_for_exports_alone_redirects_no_https_calls(kind, collector, port, p
 def test_an_application_keeps_its_own_tls_unless_an_intention_restricts_the_host(protocol, actions, is_relayed):
     calls = tuple(Intention(source="web", destination="bank.example", action=action) for action in actions)
     rules = service_entry("bank.example", protocol, 443), tls_rule("bank.example")
-    (listener,) = rendered(*rules, calls=calls, workload_external_routes=True)[2].values()
+    (listener,) = rendered(*rules, calls=calls)[2].values()
     assert _relays_tls(SimpleNamespace(listener=listener)) == is_relayed
 
 

@@ -205,8 +205,6 @@ class Polls:
 class Worker:
     """Answers with what it saw; None: it does not answer."""
 
-    protocol = 3
-
     def __init__(self, pid: int, seen: tuple[ObservedListener, ...] | None) -> None:
         self.pid, self.seen, self.client = pid, seen, self
 
@@ -229,9 +227,6 @@ async def test_the_observations_of_several_workers_are_merged(autojump_clock):
     assert await memory.observed(60.0) == saw("api", 3)
     with pytest.raises(Unreachable):
         await TrafficMemory(Supervisor(Worker(3, None))).observed(60.0)
-    old = Worker(4, saw("api", 1))
-    old.protocol = 2
-    assert await TrafficMemory(Supervisor(old)).observed(60.0) == ()
 
 
 async def test_a_workers_observations_outlive_it_for_their_window(autojump_clock, nursery):

@@ -7,19 +7,21 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.dataplane.control import ListConnections
+from agent.dataplane.control import Drain, ListConnections
 from agent.dataplane.tls.contexts import client_context
 from agent.host.workers import enforcer as enforcer_module
-from agent.host.workers.control_client import ControlClient
+from agent.host.workers.control_client import ControlClient, connect
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.runtime import Runtime
 from mesh.authz import SourceRule
-from tests.agent.host.workers.upgraded_host import OUTBOUND, RELEASE_0_8, echoes
+from tests.agent.host.workers.upgraded_host import OUTBOUND, echoes
 from tests.support import crashes
 from tests.support.agents.clusters import until
 from tests.support.agents.processes import gone
-from tests.support.agents.workers import WorkerProcess
-from tests.tools.record_release import checkout
+from tests.support.host.deadlines import DEADLINE_S
+from tests.tools.record_release import RELEASES
+
+WITHOUT_ENFORCEMENT = "174bd849"  # the last release whose workers cannot list their connections
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 
@@ -118,18 +120,32 @@ async def test_a_worker_that_does_not_reply_is_killed_before_configure_returns(h
         assert not await echoes(stream)
 
 
-async def test_a_worker_of_0_8_gets_no_new_message_and_keeps_its_drain_time(host, lists):
-    (folder := host.folder / "workers").mkdir(mode=0o700)
-    old = WorkerProcess(folder, name="1", checkout=await trio.to_thread.run_sync(checkout, RELEASE_0_8))
-    host.pids.add(old.pid)
-    old.configure(host.config)
-    old.disconnect()
+async def test_a_worker_of_the_previous_release_keeps_its_connections_until_a_deny(host):
+    previous = await host.start_worker_of(RELEASES[-1])
     stream = await trio.open_tcp_stream(host.address, OUTBOUND)
     assert await echoes(stream)
-    host.config = denying(host.config)
-    async with host.agent("B"):
+    async with host.agent("B") as workers:
+        assert [(worker.pid, worker.is_retained) for worker in workers.replaced] == [(previous.pid, True)]
         assert await echoes(stream)
-        assert not await echoes(await trio.open_tcp_stream(host.address, OUTBOUND))
-        assert not lists
+        await host.supervisor.configure(denying(host.config))
+        assert not await echoes(stream)
     await stream.aclose()
-    await trio.to_thread.run_sync(old.close)
+    await trio.to_thread.run_sync(previous.close)
+
+
+@pytest.mark.parametrize("is_draining", [False, True])
+async def test_a_worker_that_cannot_enforce_denies_is_killed_and_replaced(host, is_draining):
+    old = await host.start_worker_of(WITHOUT_ENFORCEMENT)
+    stream = await trio.open_tcp_stream(host.address, OUTBOUND)
+    assert await echoes(stream)
+    if is_draining:
+        async with trio.open_nursery() as nursery:
+            await nursery.start((client := await connect(host.folder / "workers/1.sock")).run)
+            await client.call(Drain(600.0), timeout_s=DEADLINE_S)
+            client.close()
+    crashes.expect(f"process {old.pid} was ended by SIGKILL")
+    async with host.agent("B") as workers:
+        assert not await echoes(stream)
+        _stream, pid = await host.connect()
+        assert (pid != old.pid, workers.sidecars.outgoing) == (True, ())
+    assert old.process.wait(DEADLINE_S) == -signal.SIGKILL

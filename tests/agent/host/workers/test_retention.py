@@ -22,26 +22,29 @@ from agent.interfaces.api.local.workers import list_workers, replaced_rows
 from agent.system.runtime import Runtime
 from mesh.errors import Unreachable
 from mesh.proxy.sidecar_config import WorkerConfig
-from tests.agent.host.workers.upgraded_host import OUTBOUND, RELEASE_0_8, RESPONSE, echoes
+from mesh.wire import encode
+from tests.agent.host.workers.upgraded_host import OUTBOUND, RESPONSE, echoes
 from tests.support import crashes
 from tests.support.agents.clusters import until
 from tests.support.agents.processes import gone
 from tests.support.agents.workers import REPOSITORY, WorkerProcess
 from tests.support.host.deadlines import DEADLINE_S
-from tests.tools.record_release import checkout, run_in_release
+from tests.tools.record_release import RELEASES, run_in_release
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 
-ADOPTION = """
-import pathlib, trio
+ROLLBACK = """
+import pathlib, sys, trio
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.runtime import Runtime
+from mesh.proxy.sidecar_config import WorkerConfig
+from mesh.wire import Codec
 async def main():
-    supervisor, looked = WorkerSupervisor(runtime=Runtime(seed=1), data_dir=pathlib.Path({!r})), trio.Event()
-    supervisor.subscribe(looked.set)
+    supervisor = WorkerSupervisor(runtime=Runtime(seed=1), data_dir=pathlib.Path({!r}))
     async with trio.open_nursery() as nursery:
         await nursery.start(supervisor.run)
-        await looked.wait()
+        await supervisor.configure(Codec(WorkerConfig).decode(sys.stdin.buffer.read()))
+        print(supervisor.pid, *(worker.pid for worker in supervisor.replaced if worker.is_retained))
         nursery.cancel_scope.cancel()
 trio.run(main)
 """
@@ -128,24 +131,21 @@ async def test_the_end_of_a_retention_reaches_a_worker_whose_control_connection_
         await gone(pid)
 
 
-async def test_a_draining_worker_of_0_8_is_listed_with_its_connections_and_its_time_left(host):
-    (folder := host.folder / "workers").mkdir(mode=0o700)
-    old = WorkerProcess(folder, name="1", checkout=await trio.to_thread.run_sync(checkout, RELEASE_0_8))
-    host.pids.add(old.pid)
-    old.configure(host.config)
-    old.disconnect()
+async def test_a_draining_worker_is_listed_with_its_connections_and_its_time_left(host):
+    old = await host.start_worker_of(RELEASES[-1])
     streams = [await trio.open_tcp_stream(host.address, OUTBOUND) for _ in range(2)]
     assert [await echoes(stream) for stream in streams] == [True, True]
-    for drain_time_s in (600.0, 9000.0):  # the second agent finds the drain in progress
-        async with host.agent(drain_time_s=drain_time_s) as workers:
+    # The second agent finds the drain in progress.
+    for drain_time_s, reason in ((600.0, "proxy_drain_time is set"), (9000.0, "it was replaced")):
+        async with host.agent(drain_time_s=drain_time_s, has_drain_time=True) as workers:
             await until(lambda: [row["Replaced"]["Connections"] for row in replaced_rows(workers)] == [4])
             _current, row = await list_workers(workers)
-            assert (row["Pid"], workers.replaced) == (old.pid, ())
+            assert row["Pid"] == old.pid
             assert 0 < row["Replaced"]["SecondsLeft"] <= 600
-            expected = r"replaced; runs 0.8.0 or earlier for 4 connections; draining, resets them in \w+: it is older.*"
+            expected = rf"replaced; runs \S+ for 4 connections; draining, resets them in \w+: {reason}"
             assert re.fullmatch(expected, _state(row))
             (hint,) = hints(workers)
-            assert "0.8.0 or earlier still carry 4 connections, and are draining" in hint.text
+            assert "still carry 4 connections, and are draining" in hint.text
             assert re.search(r"resets those connections in \d+m", hint.mend)
     async with host.agent() as workers:
         await streams[0].aclose()
@@ -196,18 +196,17 @@ async def test_the_list_waits_for_the_adoption_and_has_the_workers_that_await_a_
     assert [(row["Pid"], _state(row)) for row in await list_workers(workers)] == [(pid, "being replaced")]
 
 
-async def test_a_worker_drains_by_itself_after_a_rollback_to_0_8(host):
+async def test_a_worker_keeps_its_connections_through_a_rollback(host):
     async with host.agent():
         stream, pid = await host.connect()
-    async with host.agent("B"):
-        pass
-    await trio.to_thread.run_sync(run_in_release, RELEASE_0_8, ADOPTION.format(str(host.folder)))
-    assert "closes its connections within 600 s" in (host.folder / "worker.log").read_text()
-    async with host.agent("B") as workers:
-        assert "older than 0.9.0" in reasons(workers)[pid]
+    script = ROLLBACK.format(str(host.folder))
+    output = await trio.to_thread.run_sync(run_in_release, RELEASES[-1], script, encode(host.config))
+    successor, retained = map(int, output.split())
+    host.pids.add(successor)
+    assert (retained, await echoes(stream)) == (pid, True)
+    async with host.agent() as workers:
+        assert reasons(workers)[pid] == ""
         assert await echoes(stream)
-        (hint,) = hints(workers)
-        assert "still carry 2 connections, and are draining: its agent is older than 0.9.0" in hint.text
 
 
 async def test_a_connection_outlives_the_certificates_of_its_retained_worker(host):

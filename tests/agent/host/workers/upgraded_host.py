@@ -8,13 +8,13 @@ from msgspec.structs import replace
 from agent.host.workers.groups import HostWorkers
 from agent.system.runtime import Runtime
 from mesh.proxy.retention import Build
-from tests.support.agents.workers import Authority
+from tests.support.agents.workers import Authority, WorkerProcess
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
+from tests.tools.record_release import checkout
 
 OUTBOUND, APPLICATION = 9191, 8080
 RESPONSE = b"HTTP/1.1 200 OK\r\ncontent-length: 0\r\n\r\n"  # instead of the echo of a GET
-RELEASE_0_8 = "174bd849"
 
 
 class Host:
@@ -44,6 +44,15 @@ class Host:
                 yield workers
             self.pids.add(self.supervisor.pid)
             nursery.cancel_scope.cancel()
+
+    async def start_worker_of(self, release):
+        """Return a serving worker of a release, as that release's agent would have left it."""
+        (folder := self.folder / "workers").mkdir(mode=0o700)
+        worker = WorkerProcess(folder, name="1", checkout=await trio.to_thread.run_sync(checkout, release))
+        self.pids.add(worker.pid)
+        worker.configure(self.config)
+        worker.disconnect()
+        return worker
 
     async def connect(self):
         """Return a connection through the current worker, and that worker's process ID."""
