@@ -13,11 +13,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from mesh.ca.svid import load_certificate
-from mesh.proxy.client_cert_header import HEADER as HEADER
-from mesh.proxy.client_cert_header import Edit as Edit
 from mesh.proxy.client_cert_header import ForwardClientCert as ForwardClientCert
-from mesh.proxy.client_cert_header import compile_edit as compile_edit
-from mesh.proxy.client_cert_header import remove_header as remove_header
 from mesh.proxy_settings import ClientCertField as ClientCertField
 
 _MUST_QUOTE = frozenset(',;="\\')

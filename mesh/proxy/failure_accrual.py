@@ -11,8 +11,7 @@ to a request from before the gate shut.
 import random
 from typing import Literal
 
-from mesh.proxy.gate import Gate
-from mesh.proxy.gate import GateState as GateState
+from mesh.proxy.gate import Gate, GateState
 from mesh.proxy.grpc_status import PERMISSION_DENIED
 from mesh.proxy.success import request_outcome, status_of_grpc
 from mesh.traffic.policy import Probation

@@ -40,7 +40,7 @@ from mesh.proxy.exchange_states import (
     UPLOADING,
 )
 from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, EXPECTED_TIMEOUT, deadline_s, read_timeout_ms, with_time_left
-from mesh.proxy.grpc_status import PERMISSION_DENIED, RESOURCE_EXHAUSTED
+from mesh.proxy.grpc_status import PERMISSION_DENIED, RESOURCE_EXHAUSTED, ends_with_status, grpc_response, is_grpc
 from mesh.proxy.interfaces import Attempt, Caller, Channel, Clock, Timer
 from mesh.proxy.relay import Relay
 from mesh.proxy.replies import (
@@ -58,9 +58,6 @@ from mesh.proxy.replies import (
     TIMED_OUT,
     UNSENDABLE_RESPONSE,
     Reply,
-    ends_with_status,
-    grpc_response,
-    is_grpc,
 )
 from mesh.proxy.retry import SAFE_RULES, FailureKind, RetryRules
 from mesh.proxy.route_matching import Route, RouteTarget

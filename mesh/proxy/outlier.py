@@ -15,7 +15,6 @@ from typing import Literal
 
 from mesh.proxy.retry import FailureKind
 from mesh.proxy.success import request_outcome
-from mesh.proxy.success import status_of_grpc as status_of_grpc
 from mesh.traffic.policy import OutlierDetection
 
 EjectionKind = Literal[

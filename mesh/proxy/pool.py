@@ -88,11 +88,6 @@ class ConnectionPool(Generic[C, W]):
         self.opened = 0  # connecting, busy and idle ones
 
     @property
-    def idle_ones(self) -> tuple[C, ...]:
-        """Return a snapshot of the idle connections, which is safe to iterate while closing them."""
-        return tuple(self.idle)
-
-    @property
     def waiting(self) -> int:
         """Return the number of requests that wait for a connection."""
         return len(self._waiting)

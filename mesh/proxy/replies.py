@@ -4,11 +4,11 @@ import msgspec
 
 from mesh.http.head import Headers, RequestHead
 from mesh.proxy.app_unreachable import BUSY
-from mesh.proxy.grpc_status import DEADLINE_EXCEEDED, RESOURCE_EXHAUSTED, UNAVAILABLE
-from mesh.proxy.grpc_status import ends_with_status as ends_with_status
-from mesh.proxy.grpc_status import grpc_response as grpc_response
-from mesh.proxy.grpc_status import grpc_status_of as grpc_status_of
-from mesh.proxy.grpc_status import is_grpc as is_grpc
+from mesh.proxy.grpc_status import (
+    DEADLINE_EXCEEDED,
+    RESOURCE_EXHAUSTED,
+    UNAVAILABLE,
+)
 
 RESET_BEFORE = "upstream connect error or disconnect/reset before headers. "
 

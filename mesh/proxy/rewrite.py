@@ -43,11 +43,6 @@ def compile_prefix_rewrite(path: PathMatch | None, replacement: str) -> PathRewr
     return lambda _: text
 
 
-def compile_regex_rewrite(rewrite: RegexRewrite) -> PathRewrite:
-    """Compile a rewrite of every match. Raises ConfigError for an invalid pattern or group reference."""
-    return RegexRewriter(rewrite).apply
-
-
 class RegexRewriter:
     """A compiled rewrite of every match. Raises ConfigError for an invalid pattern or group reference."""
 

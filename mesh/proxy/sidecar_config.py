@@ -22,7 +22,6 @@ from mesh.model.ca import Revocation
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.egress import UNROUTED, EgressMode, RoutedPorts
 from mesh.model.last_resort import IN_USE, STANDBYS, Rank
-from mesh.model.permission import Permission as Permission
 from mesh.model.users import UserLogin
 from mesh.proxy.client_cert import ClientCertField, ForwardClientCert
 from mesh.proxy.collector import Collector, Resource, proxy_resource
@@ -563,7 +562,6 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     # The limits of headers under the protocol `auto`, whose defaults are higher. 0: as for other protocols.
     verbatim_head_bytes_max: int = 0
     verbatim_response_head_bytes_max: int = 0
-    strict_paths: bool = False
     # Its inbound listener and its mTLS connections are not in `network_namespace`, which other hosts cannot reach.
     mtls_on_host: bool = False
     workload_slot: int = 0  # a number that a later container or unit gets again

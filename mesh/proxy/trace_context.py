@@ -23,7 +23,7 @@ TRACE_HEADERS: Final = frozenset(
 FOREIGN_HEADERS: Final = frozenset((b"uber-trace-id", b"x-datadog-trace-id", b"ot-tracer-traceid", b"grpc-trace-bin"))
 _B3_NAMES: Final = frozenset(name for name in TRACE_HEADERS if name.startswith(b"x-b3-"))
 _TRACE_NAMES: Final = HeaderNames(TRACE_HEADERS)
-_ALL_BUT_STATE = TRACE_HEADERS - {b"tracestate"}  # a continued W3C trace keeps tracestate, which Mesh does not edit
+
 
 # Version 00 has nothing after the flags, but later versions may.
 _TRACEPARENT = re.compile(rb"(?:00-([0-9a-f]{32})-([0-9a-f]{16})-([0-9a-f]{2})"
@@ -145,12 +145,6 @@ def _read_b3_multiple(named: Mapping[bytes, bytes]) -> RemoteContext | None:
     if sampled is not None and trace is None and span is None:
         return RemoteContext("b3multi", 0, 0, sampled, debug=debug)
     return None
-
-
-def replace_context(headers: Headers, form: TraceForm, place: Headers) -> Headers:
-    """Return the headers with a new context in the same trace. Unlike `continue_trace`, remove other forms."""
-    gone = _ALL_BUT_STATE if form == "w3c" else TRACE_HEADERS
-    return (*(pair for pair in headers if pair[0] not in gone), *place)
 
 
 def continue_trace(headers: Headers, named: Mapping[bytes, bytes], trace_id: int, span_id: int) -> Headers:

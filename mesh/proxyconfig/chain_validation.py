@@ -13,9 +13,10 @@ from msgspec.structs import replace
 
 from mesh.errors import ConfigError
 from mesh.gateways.invalid_rules import disabled_rule
+from mesh.proxy.rule_validation import check_rate_limit
 from mesh.proxy.sidecar_config import FilterChain, SidecarConfig, TargetConfig
 from mesh.proxyconfig.listener import NO_TARGET
-from mesh.proxyconfig.validation import check_rate_limit, check_route_table, check_target, check_tcp_rule
+from mesh.proxyconfig.validation import check_route_table, check_target, check_tcp_rule
 from mesh.traffic.route import RouteTable, Rule, VirtualHost
 from mesh.traffic.sequences import former_positions
 from mesh.traffic.tcp_route import TcpRule

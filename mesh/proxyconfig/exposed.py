@@ -10,7 +10,6 @@ from mesh.proxy.sidecar_config import (
     OutboundListener,
     TargetConfig,
 )
-from mesh.proxy.sidecar_config import is_exposed as is_exposed
 from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
 from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.inputs import SidecarInputs

@@ -15,7 +15,6 @@ from functools import partial
 from msgspec.structs import replace
 
 from mesh.authz.rules import SourceRule, deciding_intentions
-from mesh.effective.config import EffectiveConfig
 from mesh.model.catalog import Node, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import implied_upstream
@@ -27,7 +26,6 @@ from mesh.names import fold
 from mesh.proxy.any_port import is_for_any_port, is_for_neighbour
 from mesh.proxy.neighbour_sources import with_source
 from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, SidecarConfig, TargetConfig
-from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_id
 from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.inputs import SidecarInputs
@@ -230,12 +228,6 @@ def _renderer(known: UpstreamInputs, row: ServiceHealth, here: CallerContext, wa
     return UpstreamRender(implied_upstream(name), known, chain, here, warnings)
 
 
-def detects_undeclared_ports(sidecar: Service, config: EffectiveConfig) -> bool:
-    """Return whether the calls to a container's undeclared ports get protocol detection and routes."""
-    assert sidecar.proxy is not None
-    return ProxySettings(with_defaults(sidecar.proxy, config).config).detect_undeclared_ports
-
-
 def undeclared_port_listener(
     known: UpstreamInputs,
     row: ServiceHealth,
@@ -258,7 +250,7 @@ def any_port_listener(
 ) -> OutboundListener:
     """Return the listener for the other ports that the neighbour at `address` does not declare. It has no routes."""
     assert row.service.proxy is not None
-    detects = detects and render.undeclared_protocol == AUTO
+    detects = render.undeclared_protocol == AUTO
     target = render.workload_target(
         row, row.node.address, Port(ANY_PORT, (), AUTO if detects else "", is_default=False)
     )

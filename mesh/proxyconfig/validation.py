@@ -9,12 +9,15 @@ from msgspec.structs import replace
 
 from mesh.errors import ConfigError
 from mesh.proxy.route_matching import compile_routes
-from mesh.proxy.rule_validation import COUNT_MAX as COUNT_MAX
-from mesh.proxy.rule_validation import RETRY_BUFFER_BYTES_MAX as RETRY_BUFFER_BYTES_MAX
-from mesh.proxy.rule_validation import SECONDS_MAX as SECONDS_MAX
-from mesh.proxy.rule_validation import check_load_balancing as check_load_balancing
-from mesh.proxy.rule_validation import check_numbers, check_retry, check_rules
-from mesh.proxy.rule_validation import check_rate_limit as check_rate_limit
+from mesh.proxy.rule_validation import (
+    COUNT_MAX,
+    SECONDS_MAX,
+    check_load_balancing,
+    check_numbers,
+    check_rate_limit,
+    check_retry,
+    check_rules,
+)
 from mesh.proxy.server_names import is_server_name
 from mesh.proxy.sidecar_config import (
     LOCAL_APPLICATION,
@@ -28,8 +31,7 @@ from mesh.proxy.sidecar_config import (
     WorkerConfig,
     changed_sidecars,
 )
-from mesh.proxy_settings import KEEPALIVE_MAX_S as KEEPALIVE_MAX_S
-from mesh.proxy_settings import KEEPALIVE_PROBES_MAX as KEEPALIVE_PROBES_MAX
+from mesh.proxy_settings import KEEPALIVE_MAX_S, KEEPALIVE_PROBES_MAX
 from mesh.traffic.policy import (
     PoolPolicy,
 )

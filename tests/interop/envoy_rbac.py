@@ -8,10 +8,11 @@ from http.client import HTTPResponse
 from pathlib import Path
 
 from mesh.authz import source_rules
-from mesh.envoy.authorization.filters import authorization_filters
+from mesh.envoy.authorization.filters import authorization_stages
 from mesh.envoy.builder import Builder
 from mesh.envoy.options import Options
 from mesh.envoy.proto import extension
+from mesh.filters.order import in_order
 from mesh.model.intention import split_source
 from mesh.names import ServiceRef
 from mesh.proxy.sidecar_config import InboundListener, TrustBundle
@@ -93,7 +94,7 @@ class EnvoyPolicies:
 
     def _filters(self, listener: InboundListener) -> list[dict]:
         builder = Builder(self._sidecar, Options())
-        named = authorization_filters(builder, "in", listener_config(self._sidecar, listener))
+        named = in_order(authorization_stages(builder, "in", listener_config(self._sidecar, listener)))
         filters = [builder.extensions[one["name"]] for one in named]
         if listener.protocol == "tcp":
             return [*filters, extension("echo", "filters.network.echo.v3.Echo")]

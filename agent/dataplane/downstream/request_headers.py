@@ -8,7 +8,7 @@ from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.downstream.stats import ListenerStats
 from mesh.http.fields import HeaderNames
 from mesh.http.head import Headers, RequestHead
-from mesh.proxy.client_cert import Edit, compile_edit, remove_header
+from mesh.proxy.client_cert_header import Edit, compile_edit, remove_header
 from mesh.proxy.grpc_call import CONNECT_TIMEOUT, EXPECTED_TIMEOUT, TIMEOUT, deadline_s
 from mesh.proxy.grpc_status import is_grpc
 from mesh.proxy.http_exchange import Plan, plan_of_call

@@ -10,9 +10,6 @@ from mesh.http2.frames import ENHANCE_YOUR_CALM
 from mesh.http2.receiver import Receiver
 from mesh.http2.sender import OUT_BYTES_FAST, OUT_BYTES_MAX
 from mesh.http2.streams import Stream
-from mesh.proxy.liveness import PROBE_EACH_S as PROBE_EACH_S
-from mesh.proxy.liveness import PROBES as PROBES
-from mesh.proxy.liveness import SILENT_S as SILENT_S
 
 SHRINK_INTERVAL_S: Final = 0.5  # for the grown window of a paused stream
 FAST_WRITES: Final = 16  # for larger writes; a slow link's socket is full again after a few

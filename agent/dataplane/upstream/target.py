@@ -32,6 +32,7 @@ from mesh.proxy.ejection import Health
 from mesh.proxy.external_match import host_in
 from mesh.proxy.failover import MOVES_MAX, SPARE_ATTEMPTS_MAX, choose, spare_attempts
 from mesh.proxy.gate import COMPARED_CAUSES, CONNECTION_CAUSES
+from mesh.proxy.grpc_status import ends_with_status, is_grpc
 from mesh.proxy.hashing import RequestHash, compile_request_hash
 from mesh.proxy.host_counts import Row
 from mesh.proxy.http_exchange import UNCONFIRMED_BYTES_MAX, Exchange, Target
@@ -45,8 +46,6 @@ from mesh.proxy.replies import (
     CONNECT_TIMED_OUT,
     OVERFLOW,
     REQUEST_LIMIT,
-    ends_with_status,
-    is_grpc,
     no_endpoints,
 )
 from mesh.proxy.request_limit import ABANDONED_S, RequestLimit

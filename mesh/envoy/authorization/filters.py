@@ -21,7 +21,7 @@ from mesh.envoy.proto import discovered_filter, set_fields, typed_config
 from mesh.envoy.resources import Approximation, Json
 from mesh.envoy.tls import add_restricted_roots
 from mesh.filters.ext_authz.envoy import ext_authz_filters
-from mesh.filters.order import Stage, in_order
+from mesh.filters.order import Stage
 from mesh.jwt.rules import TokenRule
 from mesh.model.ca import Revocation
 from mesh.proxyconfig.listener import AuthorizationConfig, ListenerConfig
@@ -35,11 +35,6 @@ _PROOFS: Final[dict[_Proof, Json]] = {
     "name": {"authenticated": {"principal_name": regex(".+")}},  # its subject, or a URI or DNS name
 }
 _LISTENERS_CACHED_MAX: Final = 512  # a change of endpoints renders a proxy again, with the same rules
-
-
-def authorization_filters(builder: Builder, name: str, config: ListenerConfig) -> list[Json]:
-    """Return the HTTP or network filters that enforce `config.authorization`. `name` is unique within the proxy."""
-    return in_order(authorization_stages(builder, name, config))
 
 
 def authorization_stages(builder: Builder, name: str, config: ListenerConfig) -> dict[Stage, list[Json]]:

@@ -9,7 +9,6 @@ import json
 from collections.abc import Iterable
 from typing import Final
 
-from mesh.envoy.authorization.readings import ESCAPED_BY_ENVOY as ESCAPED_BY_ENVOY
 from mesh.envoy.authorization.readings import LUA_FUNCTIONS, READINGS
 from mesh.envoy.resources import Json
 

@@ -12,13 +12,7 @@ from typing import Final, Literal, cast
 
 from mesh.authz.value_lists import ANY_SEGMENTS, ONE_SEGMENT, is_template, rule_path
 from mesh.envoy.authorization.claims import claim_condition, has_metadata
-from mesh.envoy.authorization.header_script import (
-    ESCAPED_BY_ENVOY,
-    PATH_SPELLINGS,
-    REPEATED,
-    SPELLED,
-    TARGET_SPELLINGS,
-)
+from mesh.envoy.authorization.header_script import PATH_SPELLINGS, REPEATED, SPELLED, TARGET_SPELLINGS
 from mesh.envoy.authorization.logic import (
     Condition,
     all_of,
@@ -31,7 +25,7 @@ from mesh.envoy.authorization.logic import (
     regex,
     split_wildcard,
 )
-from mesh.envoy.authorization.readings import PathTest
+from mesh.envoy.authorization.readings import ESCAPED_BY_ENVOY, PathTest
 from mesh.envoy.chain_matcher import cidr_ranges
 from mesh.envoy.client_address import ADDRESSES, bits_of
 from mesh.envoy.resources import Approximation, Json

@@ -17,8 +17,6 @@ from mesh.proxy.access_log.times import Stamp, milliseconds, service_time_ms
 from mesh.proxy.access_log.values import response_code_details
 from mesh.proxy.http_exchange import Exchange
 
-MEMBERS_MAX, MEMBERS_BYTES_MAX = 4096, 512  # unused, but public in 0.3.0
-
 CONSUL_KEYS = {
     "start_time": "START_TIME", "route_name": "ROUTE_NAME", "method": "REQ(:METHOD)",
     "path": "REQ(X-ENVOY-ORIGINAL-PATH?:PATH)", "protocol": "PROTOCOL", "response_code": "RESPONSE_CODE",

@@ -65,8 +65,9 @@ class Host:
         self._tenants, self._applied = Tenants(self.node.node, (), is_local), []
 
     async def start(self) -> None:
+        await self.backend.apply(FormatsBegin(LEVEL))  # before the CA exists, or it migrates the cluster to `tcp`
         await self.backend.authority.ensure_root()
-        for command in (FormatsBegin(LEVEL), VirtualIpsBegin(), EntriesApply(written=(defaults_entry(),))):
+        for command in (VirtualIpsBegin(), EntriesApply(written=(defaults_entry(),))):
             await self.backend.apply(command)
         self.manager = SidecarManager(
             services=self._services,

@@ -4,7 +4,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from mesh.proxy.client_cert import HEADER, ClientCert, compile_edit, element
+from mesh.proxy.client_cert import ClientCert, element
+from mesh.proxy.client_cert_header import HEADER, compile_edit
 
 CERT = ClientCert("ab" * 32, "spiffe://d/ns/default/dc/dc1/svc/web", "CN=web,O=x", ("web", "w"), "-----BEGIN\n")
 OTHER = (b"x-a", b"1")

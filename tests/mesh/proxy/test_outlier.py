@@ -7,7 +7,8 @@ from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, precondition, rule
 
-from mesh.proxy.outlier import EJECTION_KINDS, OutlierDetector, status_of_grpc, success_rate_threshold
+from mesh.proxy.outlier import EJECTION_KINDS, OutlierDetector, success_rate_threshold
+from mesh.proxy.success import status_of_grpc
 from mesh.traffic.policy import OutlierDetection
 
 INTERVAL_S = 10.0

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mesh.proxy.replies import grpc_response
+from mesh.proxy.grpc_status import grpc_response
 
 
 @pytest.mark.parametrize(

@@ -9,10 +9,10 @@ from mesh.proxy.trace_context import (
     RemoteContext,
     TraceContext,
     begin_trace,
+    continue_trace,
     is_unsampled,
     place_headers,
     read_context,
-    replace_context,
 )
 
 TRACE, SPAN = 0x0AF7651916CD43DD8448EB211C80319C, 0xB7AD6B7169203331
@@ -104,21 +104,20 @@ def test_trace_headers_round_trip(form, trace_id, span_id, sampled, parent_id):
         ),
     )
 )
-def test_any_input_gives_exactly_one_trace_context(named):
+def test_any_input_gives_a_trace_context_with_the_new_span(named):
     context = read_context(named)
     headers = (*named.items(), (b"other", b"kept"))
     if context is not None and context.trace_id:
         assert 0 < context.trace_id < 2**128
         assert 0 < context.span_id < 2**64
-        place = place_headers(context.form, context.trace_id, 7, sampled=True, narrow=context.narrow)
-        passed = replace_context(headers, context.form, place)
+        passed = continue_trace(headers, named, context.trace_id, 7)
     else:
         place = place_headers("w3c", 5, 7, sampled=True)
         passed = begin_trace(headers, place)
+        assert sum(name in TRACE_HEADERS - {b"tracestate"} for name, _ in passed) == len(place)
     assert (b"other", b"kept") in passed
     again = read_context(dict(passed))
     assert (again.span_id, again.sampled) == (7, True)
-    assert sum(name in TRACE_HEADERS - {b"tracestate"} for name, _ in passed) == len(place)
 
 
 def test_the_quick_check_accepts_only_valid_unsampled_contexts():
