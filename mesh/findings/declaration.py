@@ -36,7 +36,7 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class FindingKind(msgspec.Struct, frozen=True, kw_only=True):
-    """A kind of finding. Its code is the same in every release, and stays when a problem changes its level."""
+    """A kind of finding. Its code stays when a problem changes its level."""
 
     code: str
     check: Check

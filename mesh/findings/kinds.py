@@ -444,7 +444,7 @@ ORIGINAL_POLICY_BYPASSED = _ACCESS.kind(
 )
 STORED_IDENTITY = _ACCESS.kind(
     "stored-identity",
-    "A [rebuilt cluster](old-upgrades.md#stored-identities-in-kubernetes) would treat pods differently.",
+    "Pods keep a stored identity, so a rebuilt cluster would treat them differently.",
     "warning",
 )
 NO_INTENTION = _ACCESS.kind(
@@ -724,7 +724,7 @@ POD_SECURITY_REJECTS = _SERVICE.kind(
     "pod-security-rejects", "Pod Security would reject new pods. Only in `mesh k8s preview`.", "warning"
 )
 KUBERNETES_PROBLEM = _SERVICE.kind(
-    "kubernetes-problem", "A controller before 0.9.0 reports a problem, without its code.", "warning"
+    "kubernetes-problem", "A controller's finding is stored without its code.", "warning"
 )
 
 # Configuration

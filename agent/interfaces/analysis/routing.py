@@ -5,6 +5,7 @@ from typing import Annotated, TypedDict
 
 import msgspec
 
+from mesh.model.config_entry import PROXY_DEFAULTS
 from mesh.model.match import RouteMatch
 from mesh.names import fold
 from mesh.proxy.description import (
@@ -14,10 +15,11 @@ from mesh.proxy.description import (
     describe_rewrites,
     describe_tcp_action,
 )
+from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.port_routes import called_protocol
 from mesh.resources.names import labels_in_filter, spellings
 from mesh.traffic.chain import ChainTarget, TracedChain, trace_chain
-from mesh.traffic.effective import ServiceConfig, TrafficConfig, forward_all, may_carry_http
+from mesh.traffic.effective import ServiceConfig, TrafficConfig, forward_all, general_config, may_carry_http
 from mesh.traffic.neutral import TargetPolicy, target_names
 from mesh.traffic.ports import ServicePorts
 from mesh.traffic.route import Forward, Rule, WeightedTarget
@@ -123,7 +125,7 @@ def describe_routing(
     return {
         "Service": service,
         "Protocol": protocol,
-        "ProtocolSources": _sources((own.protocol.source,)),
+        "ProtocolSources": _sources((own.protocol.source or _mesh_wide_tcp(config),)),
         "CallerNamespaces": [one for one in config.caller_namespaces({service, *names}) if one],
         "Ports": named,
         "Routes": list(_routes(traced, own)) if has_http or not chain.tcp_routes else [],
@@ -260,6 +262,12 @@ def _text(value: object) -> str:
 def _resolver(service: ServiceConfig) -> Source | None:
     entry = service.entry("service-resolver")
     return entry_source(entry) if entry else None
+
+
+def _mesh_wide_tcp(config: TrafficConfig) -> Source | None:
+    """Return proxy-defaults if it sets `tcp`, which is the protocol of the services that have no other."""
+    entry = config.entries.get(PROXY_DEFAULTS)
+    return entry_source(entry) if entry and ProxySettings(general_config(entry)).protocol.lower() == "tcp" else None
 
 
 def _sources(sources: Iterable[Source | None]) -> list[ConfigSource]:

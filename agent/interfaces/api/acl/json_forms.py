@@ -86,9 +86,9 @@ class Token(Granted, Indexes):
 
 
 class FirstToken(Token):
-    """The bootstrap token. `ID` repeats the secret for older clients."""
+    """The bootstrap token. `ID` repeats the secret, as in Consul."""
 
-    ID: Annotated[str, "The same as `SecretID`, for older clients"]
+    ID: Annotated[str, "The same as `SecretID`, as in Consul"]
 
 
 class PolicyEntry(Indexes):

@@ -12,8 +12,9 @@ from agent.interfaces.analysis.checks.traffic_config import analyse
 from agent.interfaces.analysis.located import Located
 from mesh.http.head import RequestHead
 from mesh.model.catalog import Node, Proxy, Service
-from mesh.model.command import EntriesApply, Register
+from mesh.model.command import EntriesApply, FormatsBegin, Register
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.formats import LEVEL
 from mesh.model.intention import Intention
 from mesh.names import ServiceRef
 from tests.support.resources.effective import effective
@@ -113,6 +114,15 @@ def replacing(path):
 async def test_a_diff_names_the_part_of_the_path_that_is_rewritten(proposed, text):
     (change,) = await traffic_changes(MemoryBackend(), [proposed], datacenter="dc1")
     assert any(f": to api, {text};" in line for line in change.after), change.after
+
+
+async def test_a_diff_names_a_mesh_wide_tcp_that_replaces_the_built_in_auto():
+    backend = MemoryBackend()
+    await backend.apply(FormatsBegin(LEVEL))
+    await backend.apply(EntriesApply((ConfigEntry("cluster-defaults", "global", {"Config": {"protocol": "auto"}}),)))
+    tcp = ConfigEntry("proxy-defaults", "global", {"Config": {"protocol": "tcp"}})
+    (change,) = await traffic_changes(backend, [tcp], datacenter="dc1")
+    assert (change.before, change.after[0]) == (("Config.protocol auto",), "Config.protocol tcp")
 
 
 @pytest.mark.parametrize(

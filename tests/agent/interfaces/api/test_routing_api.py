@@ -43,6 +43,17 @@ async def test_a_service_without_rules_has_one_route_without_a_source(api):
     assert found["ProtocolSources"] == [{"Kind": "proxy-defaults", "Namespace": "", "Name": "global"}]
 
 
+async def test_a_mesh_wide_tcp_is_the_source_of_the_protocol_until_a_route_needs_http(api):
+    await write(api, "proxy-defaults", "global", {"Config": {"protocol": "tcp"}})
+    found = await routing(api)
+    assert (found["Protocol"], [source["Kind"] for source in found["ProtocolSources"]]) == ("tcp", ["proxy-defaults"])
+    await apply(
+        api, "VirtualService", "api", {"hosts": ["api"], "http": [{"route": [{"destination": {"host": "api"}}]}]}
+    )
+    found = await routing(api)
+    assert (found["Protocol"], [source["Kind"] for source in found["ProtocolSources"]]) == ("http", ["VirtualService"])
+
+
 async def test_a_canary_is_the_source_of_its_split_and_its_subsets(api):
     await apply(api, "Canary", "rollout", CANARY)
     found = await routing(api)
