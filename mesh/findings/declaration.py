@@ -5,7 +5,7 @@ from typing import Final, Literal, get_args
 
 import msgspec
 
-Level = Literal["well", "warning", "failure", "unknown"]
+Level = Literal["ok", "warning", "failure", "unknown"]
 # In the order of the output, because a lower layer breaks those above it.
 Group = Literal["host", "agent", "cluster", "access", "certificates", "gateways", "services", "configuration"]
 GROUPS: Final[tuple[str, ...]] = get_args(Group)
@@ -32,7 +32,7 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
 
     def passed(self, code: str) -> "FindingKind":
         """Declare the finding that reports no problem."""
-        return FindingKind(code=code, check=self, meaning="", levels=("well",))
+        return FindingKind(code=code, check=self, meaning="", levels=("ok",))
 
 
 class FindingKind(msgspec.Struct, frozen=True, kw_only=True):

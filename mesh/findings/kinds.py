@@ -69,9 +69,6 @@ REDIRECTION_NO_LISTENER = _REDIRECTION.kind(
 REDIRECTION_OF_AGENT = _REDIRECTION.kind(
     "redirection-of-agent", "The agent's own connections are redirected to a sidecar.", "warning"
 )
-REDIRECTION_BYPASSED = _REDIRECTION.kind(
-    "redirection-bypassed", "Rules of an earlier release exempt SSH and the agents' ports.", "warning"
-)
 REDIRECTION_OUTDATED = _REDIRECTION.kind(
     "redirection-outdated", "The rules no longer match the sidecar's user or ports.", "warning"
 )
@@ -121,7 +118,7 @@ GOSSIP_UDP_BLOCKED = _GOSSIP.kind("gossip-udp-blocked", "Members respond only ov
 GOSSIP_TIMEOUTS = _GOSSIP.kind("gossip-timeouts", "Gossip probes time out.", "warning")
 
 _DATA_PLANE = Check(group="agent", name="data plane")
-NOT_COMPILED = _DATA_PLANE.kind("not-compiled", "The data plane is not compiled, so it is slower.", "well")
+NOT_COMPILED = _DATA_PLANE.kind("not-compiled", "The data plane is not compiled, so it is slower.", "ok")
 
 _DISK = Check(group="agent", name="disk", is_advice=True)
 DISK_OK = _DISK.passed("disk-ok")
@@ -138,7 +135,7 @@ WORKER_PROBLEM = _WORKERS.kind(
     "A proxy worker cannot use a listener.",
     "warning",
 )
-OLD_WORKERS = _WORKERS.kind("old-workers", "Replaced workers still carry connections.", "well")
+OLD_WORKERS = _WORKERS.kind("old-workers", "Replaced workers still carry connections.", "ok")
 
 _SANDBOX = Check(group="agent", name="sandbox", is_advice=True, notifies="if strict")
 SANDBOX_GAP = _SANDBOX.kind("sandbox-gap", "The proxy workers are not fully confined.", "warning")
@@ -205,7 +202,7 @@ TOKEN_UNVERIFIED = _SERVERS.kind("token-unverified", "No server could verify the
 
 _TOLERANCE = Check(group="cluster", name="losses", title="failure tolerance", is_advice=True, notifies="if strict")
 FAILURE_TOLERANCE_OK = _TOLERANCE.passed("failure-tolerance-ok")
-SINGLE_SERVER = _TOLERANCE.kind("single-server", "The cluster has only one server.", "well")
+SINGLE_SERVER = _TOLERANCE.kind("single-server", "The cluster has only one server.", "ok")
 NO_FAILURE_TOLERANCE = _TOLERANCE.kind(
     "no-failure-tolerance", "The cluster loses quorum if one more server fails.", "warning"
 )
@@ -270,11 +267,11 @@ BACKUP_COPY_FAILED = _BACKUP_COPIES.kind(
     "backup-copy-failed", "The command that copies backups fails.", "warning", "failure"
 )
 BACKUPS_NOT_COPIED = _BACKUP_COPIES.kind(
-    "backups-not-copied", "A server's backups are not copied to another machine.", "well", "warning"
+    "backups-not-copied", "A server's backups are not copied to another machine.", "ok", "warning"
 )
 
 _RECOVERY_KEY = Check(group="cluster", name="recovery key", is_advice=True, notifies="if strict")
-NO_RECOVERY_KEY = _RECOVERY_KEY.kind("no-recovery-key", "Backups are not encrypted.", "well")
+NO_RECOVERY_KEY = _RECOVERY_KEY.kind("no-recovery-key", "Backups are not encrypted.", "ok")
 RECOVERY_KEY_UNCONFIRMED = _RECOVERY_KEY.kind(
     "recovery-key-unconfirmed", "Nobody has confirmed that the recovery key is stored.", "warning"
 )
@@ -398,9 +395,7 @@ RESTRICTION_OVERRIDDEN = _OVERRIDE.kind(
 _LOGINS = Check(group="access", name="logins")
 LOGIN_LIMIT = _LOGINS.kind("login-limit", "A user is at the limit of logins.", "warning")
 LOGIN_META_TOO_LARGE = _LOGINS.kind("login-meta-too-large", "A login has more metadata than servers accept.", "warning")
-LOGIN_WITHOUT_USER = _LOGINS.kind(
-    "login-without-user", "Logins name no user, so the users' gateway denies them.", "well"
-)
+LOGIN_WITHOUT_USER = _LOGINS.kind("login-without-user", "Logins name no user, so the users' gateway denies them.", "ok")
 
 _POLICIES = Check(group="access", name="policies")
 POLICIES_OK = _POLICIES.passed("policies-ok")
@@ -411,7 +406,7 @@ API_REQUESTS_DENIED = _ACCESS.kind(
     "An agent keeps [denying a service's requests](../how-to/incidents.md#denied-requests-to-the-agent).",
     "failure",
     "warning",
-    "well",
+    "ok",
 )
 SERVER_SETTINGS_DIFFER = _ACCESS.kind(
     "server-settings-differ", "A security setting differs between the servers.", "warning"
@@ -420,12 +415,12 @@ AUTH_METHOD_INVALID = _ACCESS.kind(
     "auth-method-invalid", "An auth method's configuration denies every login.", "failure"
 )
 AUTH_METHOD_EMAIL = _ACCESS.kind(
-    "auth-method-email", "An auth method maps email addresses, which must be verified.", "well", "warning"
+    "auth-method-email", "An auth method maps email addresses, which must be verified.", "ok", "warning"
 )
 GATEWAY_OWNED_BY_CLIENT = _ACCESS.kind(
     "gateway-owned-by-client", "A gateway belongs to a client, which can obtain its keys.", "warning"
 )
-NO_CALLER = _ACCESS.kind("no-caller", "The service in a `Sidecar`'s annotation `mesh/caller` is not running.", "well")
+NO_CALLER = _ACCESS.kind("no-caller", "The service in a `Sidecar`'s annotation `mesh/caller` is not running.", "ok")
 NO_WORKLOAD = _ACCESS.kind("no-workload", "A policy selects no proxy.", "warning")
 UNKNOWN_PRINCIPAL = _ACCESS.kind(
     "unknown-principal", "No service has a principal's namespace and service account.", "warning"
@@ -588,9 +583,9 @@ _TRAFFIC = Check(group="services", name="traffic")
 TRAFFIC_OK = _TRAFFIC.passed("traffic-ok")
 TRAFFIC_NOT_CHECKED = _TRAFFIC.kind("traffic-not-checked", "Some hosts have sent no traffic metrics.", "unknown")
 TRAFFIC_UNEXPLAINED = _TRAFFIC.kind(
-    "traffic-unexplained", "Services fail or are slow, and none of them is a suspect.", "well"
+    "traffic-unexplained", "Services fail or are slow, and none of them is a suspect.", "ok"
 )
-TRAFFIC_STOPPED = _TRAFFIC.kind("traffic-stopped", "Steady calls have stopped abruptly.", "well")
+TRAFFIC_STOPPED = _TRAFFIC.kind("traffic-stopped", "Steady calls have stopped abruptly.", "ok")
 
 _TELEMETRY = Check(group="services", name="telemetry")
 EXPORT_FAILED = _TELEMETRY.kind(
@@ -600,7 +595,7 @@ EXPORT_FAILED = _TELEMETRY.kind(
     "warning",
 )
 TRACE_FORMAT_UNREAD = _TELEMETRY.kind(
-    "trace-format-unread", "Calls get no spans, because Mesh does not read the format of their trace header.", "well"
+    "trace-format-unread", "Calls get no spans, because Mesh does not read the format of their trace header.", "ok"
 )
 
 
@@ -609,18 +604,18 @@ SUSPECT = _SERVICE.kind(
     "suspect",
     "The service is the [likely cause of an incident](../how-to/incidents.md), and has no other finding "
     "about its calls.",
-    "well",
+    "ok",
     "warning",
     "failure",
 )
 SUSPECT_HOST = _SERVICE.kind(
-    "suspect-host", "Calls of several services fail or are slow on one host.", "well", "warning", "failure"
+    "suspect-host", "Calls of several services fail or are slow on one host.", "ok", "warning", "failure"
 )
 SUSPECT_LINK = _SERVICE.kind(
-    "suspect-link", "Calls of several services fail or are slow between two hosts.", "well", "warning", "failure"
+    "suspect-link", "Calls of several services fail or are slow between two hosts.", "ok", "warning", "failure"
 )
-SERVICE_STARTING = _SERVICE.kind("service-starting", "A container's health check has not passed yet.", "well")
-SERVICE_DEPLOYING = _SERVICE.kind("service-deploying", "Instances start or stop, and others are healthy.", "well")
+SERVICE_STARTING = _SERVICE.kind("service-starting", "A container's health check has not passed yet.", "ok")
+SERVICE_DEPLOYING = _SERVICE.kind("service-deploying", "Instances start or stop, and others are healthy.", "ok")
 INSTANCES_CRITICAL = _SERVICE.kind(
     "instances-critical", "Some or all instances fail a health check.", "warning", "failure"
 )
@@ -632,7 +627,7 @@ INSTANCE_FAILING = _SERVICE.kind(
     "instance-failing", "One instance fails, and retries or ejection hide that.", "warning", "failure"
 )
 CALLS_HANG = _SERVICE.kind("calls-hang", "Calls get no response.", "warning", "failure")
-INSTANCES_SLOW = _SERVICE.kind("instances-slow", "Some instances are slower than the others.", "well")
+INSTANCES_SLOW = _SERVICE.kind("instances-slow", "Some instances are slower than the others.", "ok")
 CALLS_DENIED = _SERVICE.kind("calls-denied", "An intention or a policy denies a caller.", "warning", "failure")
 EXTERNAL_CALLS_DENIED = _SERVICE.kind(
     "external-calls-denied", "An intention denies the service's connections to external hosts.", "warning"
@@ -648,7 +643,7 @@ CONCURRENCY_LIMIT = _SERVICE.kind(
     "concurrency-limit", "Instances reject requests at their limit of concurrent requests.", "warning"
 )
 MAYBE_OVERLOADED = _SERVICE.kind(
-    "maybe-overloaded", "The service seems overloaded, and has no limit that rejects the excess.", "well"
+    "maybe-overloaded", "The service seems overloaded, and has no limit that rejects the excess.", "ok"
 )
 OUTDATED_CONNECTIONS = _SERVICE.kind(
     "outdated-connections", "Open connections still use an old protocol or route.", "warning"
@@ -661,10 +656,7 @@ INTERNAL_ERROR = _SERVICE.kind("internal-error", "Mesh has survived an unexpecte
 WORKLOAD_NOT_ENROLLED = _SERVICE.kind("workload-not-enrolled", "A container or a unit is not in the mesh.", "failure")
 WORKLOAD_PROBLEM = _SERVICE.kind("workload-problem", "A container or a unit in the mesh has a problem.", "warning")
 PROJECT_PROBLEM = _SERVICE.kind("project-problem", "A Compose project has a problem.", "warning")
-WORKLOAD_HINT = _SERVICE.kind("workload-hint", "A container or a unit may need another setting.", "well")
-WORKLOAD_AFTER_UPGRADE = _SERVICE.kind(
-    "workload-after-upgrade", "An upgrade will change the name or the ports of a container or a unit.", "warning"
-)
+WORKLOAD_HINT = _SERVICE.kind("workload-hint", "A container or a unit may need another setting.", "ok")
 PROXY_PORT_IN_USE = _SERVICE.kind("proxy-port-in-use", "Another program uses a port of the proxy.", "failure")
 PROXY_NAMESPACE_UNKNOWN = _SERVICE.kind(
     "proxy-namespace-unknown", "The network namespace of the proxy's container or pod is unknown.", "warning"

@@ -50,7 +50,7 @@ def _lines() -> Iterator[str]:
 
 def _row(kind: FindingKind) -> str:
     check = kind.check
-    words = {"well": "hint", "warning": "advice" if check.is_advice else "warning"}
+    words = {"ok": "hint", "warning": "advice" if check.is_advice else "warning"}
     levels = " or ".join(words.get(level, level) for level in kind.levels)
     return f"| `{kind.code}` | {check.title or check.name} | {levels} | {kind.meaning} |"
 

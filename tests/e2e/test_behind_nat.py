@@ -226,7 +226,7 @@ def test_mesh_check_names_the_setting_for_pods_that_gossip_out_of_reach(fleet):
             return list(check_pod_network([pod, Member("vm", 1, {}, addr=fleet.vm.address, port=own_port)], "vm"))
 
     (finding,) = findings("10.79.0.25", 8301)
-    assert "nodePorts=true" in finding.mend
+    assert "nodePorts=true" in finding.fix
     assert findings(fleet.servers[0].address, 8301) == findings("10.79.0.25", 0) == []
 
 

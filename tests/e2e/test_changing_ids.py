@@ -40,7 +40,7 @@ def test_the_rules_follow_a_new_id_or_are_reported(agent):
 
     def problems():
         findings = check_redirections(frozenset(), services=json.loads(agent.get("/v1/agent/services")))
-        return [finding for finding in findings if finding.level != "well"]
+        return [finding for finding in findings if finding.level != "ok"]
 
     port = start("ledger-1")
     assert f"callers of port 7003  {port}" in redirect().output
@@ -54,6 +54,6 @@ def test_the_rules_follow_a_new_id_or_are_reported(agent):
     wait_until(problems)
     (finding,) = problems()
     assert (finding.code, f"redirected to port {port}" in finding.text) == ("redirection-no-listener", True)
-    assert f"ledger-3-sidecar-proxy has port {other_port}" in finding.mend
+    assert f"ledger-3-sidecar-proxy has port {other_port}" in finding.fix
     assert redirect().exit_code == 0
     assert problems() == []

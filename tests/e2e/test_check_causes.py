@@ -99,7 +99,7 @@ def _join_fails_with(agent, fix, *, rewords):
     own = msgspec.json.decode(agent.get("/v1/agent/self"), type=AgentSelf)
     if rewords and own.stats["join"]["last_error"]:
         own.stats["join"]["last_error"] = REWORDED
-    return any(one.name == "join" and fix in one.mend for one in check_connection(own, (), None))
+    return any(one.name == "join" and fix in one.fix for one in check_connection(own, (), None))
 
 
 @pytest.mark.parametrize(("server_commit", "client_commit"), [("", ""), (WITHOUT_CAUSES, ""), ("", WITHOUT_CAUSES)])

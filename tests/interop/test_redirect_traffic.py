@@ -137,7 +137,7 @@ def test_an_agent_that_starts_later_or_on_another_port_is_reported(host: Host) -
             host.listen("0.0.0.0", gossip_port, user_id=997),
             host.entered(),
         ):
-            return [one.text for one in check_redirections(None, gossip_port, members) if one.level != "well"]
+            return [one.text for one in check_redirections(None, gossip_port, members) if one.level != "ok"]
 
     flags = ("-service=web", "-proxy-uid=nobody", *_PORTS)
     assert "Unless the agent runs as nobody, add its user with -exclude-uid" in run(host, *flags).stderr

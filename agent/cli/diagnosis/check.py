@@ -25,13 +25,13 @@ from mesh.errors import MeshError
 from mesh.findings import kinds
 from mesh.findings.declaration import GROUPS, Level
 
-_MARKS: Final[dict[Level, str]] = {"well": "✔", "warning": "‼", "failure": "✘", "unknown": "?"}
-_STYLES: Final[dict[Level, Style]] = {"well": "", "warning": "warning", "failure": "failing", "unknown": "faint"}
+_MARKS: Final[dict[Level, str]] = {"ok": "✔", "warning": "‼", "failure": "✘", "unknown": "?"}
+_STYLES: Final[dict[Level, Style]] = {"ok": "", "warning": "warning", "failure": "failing", "unknown": "faint"}
 _SUMS: Final[dict[Level, str]] = {
     "failure": "failed",
     "warning": "with warnings",
     "unknown": "not checked",
-    "well": "OK",
+    "ok": "OK",
 }
 _UNREACHABLE = 2
 # Hints about a possible incident. They follow the warnings about faults, and precede advice.
@@ -177,10 +177,10 @@ def _notify() -> None:
 
 
 def _row(one: Finding, rank: int) -> Json:
-    fields = {"Group": one.group, "Name": one.name, "Level": one.level, "Text": one.text, "Mend": one.mend}
-    result = "ok" if one.level == "well" else one.level
+    level = "well" if one.level == "ok" else one.level  # scripts match on that value
+    fields = {"Group": one.group, "Name": one.name, "Level": level, "Text": one.text, "Mend": one.fix}
     identity = {"Code": one.code, "Qualifier": one.qualifier, "Objects": msgspec.to_builtins(one.objects)}
-    return {**fields, "Title": one.title, "Result": result, "Fix": one.mend, "Rank": rank, **identity}
+    return {**fields, "Title": one.title, "Result": one.level, "Fix": one.fix, "Rank": rank, **identity}
 
 
 def _print(found: Sequence[Finding]) -> None:
@@ -194,17 +194,17 @@ def _print(found: Sequence[Finding]) -> None:
         for heading in dict.fromkeys(map(_heading, found)):
             click.echo(click.style(heading, bold=True))
             for one in (one for one in found if _heading(one) == heading):
-                mark = "•" if one.level == "well" and (one.is_suspect or one.code in _SYMPTOMS) else _MARKS[one.level]
-                code = styled(f" [{printable(one.code)}]", "faint") if one.level != "well" or one.mend else ""
+                mark = "•" if one.level == "ok" and (one.is_suspect or one.code in _SYMPTOMS) else _MARKS[one.level]
+                code = styled(f" [{printable(one.code)}]", "faint") if one.level != "ok" or one.fix else ""
                 click.echo(styled(f"  {mark} {_line(one)}", _STYLES[one.level]) + code)
-                if one.mend:
-                    click.echo(f"      → {printable(one.mend)}")
+                if one.fix:
+                    click.echo(f"      → {printable(one.fix)}")
         click.echo()
     else:
         for one in found:
-            if one.level != "well" or one.mend:
-                level = "hint" if one.level == "well" else one.level
-                click.echo(f"{level}: {one.group}: {_line(one)}{f' -> {printable(one.mend)}' if one.mend else ''}")
+            if one.level != "ok" or one.fix:
+                level = "hint" if one.level == "ok" else one.level
+                click.echo(f"{level}: {one.group}: {_line(one)}{f' -> {printable(one.fix)}' if one.fix else ''}")
         if codes := dict.fromkeys(finding.code for finding in found if finding.level in ("failure", "warning")):
             click.echo(printable(f"codes: {', '.join(codes)}"))
     levels = Counter(one.level for one in found)

@@ -100,7 +100,7 @@ def _check_without_agent(agent: UnitState) -> Iterator[Finding]:
             stored = msgspec.json.decode(file.read(_EXPIRY_BYTES_MAX), type=dict[str, str])
         stored |= {key: str(float(end) - time.time()) for key, end in stored.items() if key.endswith("_left_s")}
         for finding in check_expiry(AgentSelf({}, {"expiry": stored}), datetime.now(UTC), has_leader=False):
-            yield replace(finding, mend=finding.advice and "start the agent, which renews certificates")
+            yield replace(finding, fix=finding.fix and "start the agent, which renews certificates")
 
 
 def _check_unit(unit: UnitState, effect: str, *, responds: bool, must_be_enabled: bool = True) -> Iterator[Finding]:

@@ -56,7 +56,7 @@ def as_problem(finding: Finding, title: str, scope: str, *, has_leader: bool) ->
         title=title,
         level=finding.level,
         text=finding.text,
-        fix=finding.advice,
+        fix=finding.fix,
         revision=revision_of(finding),
         topic=SERVERS_TOPIC if may_be_effect and not has_leader else topic,
         code=finding.code,

@@ -48,7 +48,7 @@ def print_outdated(found: Outdated | None) -> None:
         return
     for finding in check_outdated(found):
         click.echo(printable(f"But {finding.text}."))
-        click.echo(printable(f"  -> {finding.advice}"))
+        click.echo(printable(f"  -> {finding.fix}"))
     for note in found.blind_spots:
         click.echo(printable(f"Connections on an old protocol or route are not counted: {note}."), err=True)
 

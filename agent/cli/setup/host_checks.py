@@ -60,9 +60,9 @@ def require_unused(*, stores_credential: bool, replaces_settings: bool = False) 
             raise Refused("mesh.service is not installed; install Mesh's package, or its unit and user") from None
     for finding in (check_clock(), *before_an_agent(str(DATA_DIR))):
         if finding.level == "failure":
-            raise Refused(f"{finding.name}: {finding.text}; {finding.mend}")
+            raise Refused(f"{finding.name}: {finding.text}; {finding.fix}")
         if finding.level == "warning" and finding.name != "files":  # the unit sets that limit
-            click.echo(f"Note: {finding.name}: {finding.text}; {finding.mend}", err=True)
+            click.echo(f"Note: {finding.name}: {finding.text}; {finding.fix}", err=True)
 
 
 def require_compatible(settings: Iterable[str], node: str, datacenter: str) -> None:

@@ -53,21 +53,21 @@ def own_findings(findings: Iterable[Finding], rights: AclAuthorizer, stored: Ent
             return may_manage(rights, document_of(resource))
         return (not first or first.startswith("service-") or first.endswith(" =>")) and may_manage_service(rights, name)
 
-    return tuple(one for one in findings if is_own(one.subject))
+    return tuple(one for one in findings if is_own(one.name))
 
 
 def team_findings(findings: Iterable[Finding], rights: AclAuthorizer, state: GatewayState) -> tuple[Finding, ...]:
     """Return the caller's own findings, with those about its routes that only the unfiltered `state` shows."""
     routes = {str(source_of(one)): one for one in state.stored.values() if is_route(one)}
-    further = [one for one in state.findings if one.subject in routes]
+    further = [one for one in state.findings if one.name in routes]
     further += (
         Finding.of(kinds.GATEWAY_STATUS, text, "ask an operator to define the provider", source_ref(source_of(route)))
         for subject, route in routes.items()
         for text in undefined_providers(route, state.config)
     )
     own = own_findings(findings, rights, state.stored)
-    known = {(one.subject, one.text) for one in own}
-    own += own_findings((one for one in further if (one.subject, one.text) not in known), rights, state.stored)
+    known = {(one.name, one.text) for one in own}
+    own += own_findings((one for one in further if (one.name, one.text) not in known), rights, state.stored)
     texts = without_other_teams((one.text for one in own), hidden_routes(rights, state.stored))
 
     def is_readable(cause: ObjectRef) -> bool:

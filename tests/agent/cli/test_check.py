@@ -75,11 +75,11 @@ SILENT = Traffic(
 @pytest.mark.parametrize(
     ("found", "levels", "said"),
     [
-        (cluster.check_agent(own()), "well well well", ""),
-        (cluster.check_agent(own(clock_behind_s="-90")), "failure well well", "90 s ahead of"),
-        (cluster.check_agent(own(files_max="1024")), "well warning well", "1024"),
-        (cluster.check_agent(AgentSelf({}, {})), "well well well", ""),  # an agent of another version
-        ([cluster.check_disk("agent", Usage(1000 * GIB, 50 * GIB, "/d"))], "well", "50.0 GiB"),
+        (cluster.check_agent(own()), "ok ok ok", ""),
+        (cluster.check_agent(own(clock_behind_s="-90")), "failure ok ok", "90 s ahead of"),
+        (cluster.check_agent(own(files_max="1024")), "ok warning ok", "1024"),
+        (cluster.check_agent(AgentSelf({}, {})), "ok ok ok", ""),  # an agent of another version
+        ([cluster.check_disk("agent", Usage(1000 * GIB, 50 * GIB, "/d"))], "ok", "50.0 GiB"),
         ([cluster.check_disk("agent", Usage(20 * GIB, GIB, "/d"))], "warning", "1.0 GiB"),
         ([cluster.check_disk("agent", Usage(20 * GIB, GIB // 10, "/d"))], "failure", "0.1 GiB"),
         ([cluster.check_disk("agent", Usage(20 * GIB, 10 * GIB, "/d", 1000, 1))], "failure", "inode"),
@@ -91,18 +91,18 @@ SILENT = Traffic(
             "failure warning",
             "b: down",
         ),
-        (cluster.check_servers(Health(0, (server("a"),)), is_for_trying=True), "well", ""),
+        (cluster.check_servers(Health(0, (server("a"),)), is_for_trying=True), "ok", ""),
         (
             cluster.check_members([Member(f"n{i}", 4 if i else 1, {"mesh": "1"}) for i in range(15)]),
-            "warning well",
+            "warning ok",
             "14 failed: n1, n10, n11, n12, n13, n14, n2, n3, n4, n5 and 4 more",
         ),
         (
             cluster.check_members([Member("a", 1, {"mesh": "1"}), Member("b", 1, {"mesh": "2"})]),
-            "well warning",
+            "ok warning",
             "1 on 1, 1 on 2",
         ),
-        (cluster.check_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=())), "well well", ""),
+        (cluster.check_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=())), "ok ok", ""),
         (
             cluster.check_agents_tls(
                 AgentsTls(required=False, gossip_encrypted=False, members=(Certified("old", "alive", "plain"),))
@@ -112,19 +112,19 @@ SILENT = Traffic(
         ),
         (
             cluster.check_agents_tls(AgentsTls(required=True, gossip_encrypted=True, members=(), guards_servers=False)),
-            "warning well",
+            "warning ok",
             "enough to add a server",
         ),
         ([cluster.check_acl_mode(Mode("deny", "allow"))], "warning", "default policy is allow"),
-        ([cluster.check_acl_mode(Mode(mode)) for mode in ("off", "warn", "deny")], "warning warning well", "port 8500"),
+        ([cluster.check_acl_mode(Mode(mode)) for mode in ("off", "warn", "deny")], "warning warning ok", "port 8500"),
         (cluster.check_replication(copies(enabled=False)), "", ""),
-        (cluster.check_replication(copies()), "well", "replicated from dc1"),
+        (cluster.check_replication(copies()), "ok", "replicated from dc1"),
         (cluster.check_replication(copies(last_error=NOW + timedelta(1))), "warning", "may be stale: away"),
-        ([cluster.check_roots(root(days), NOW) for days in (900, 10, -1)], "well warning failure", "in 10 days"),
+        ([cluster.check_roots(root(days), NOW) for days in (900, 10, -1)], "ok warning failure", "in 10 days"),
         ([cluster.check_roots(Roots(None), NOW)], "failure", "no CA"),
         (
             [one for days in (20, 5, -1) for one in cluster.check_own_certificate(certified(days), NOW)],
-            "well warning failure",
+            "ok warning failure",
             "in 5 days",
         ),
         (cluster.check_own_certificate(certified(20, is_given="true"), NOW), "warning", "in 20 days"),
@@ -149,7 +149,7 @@ def test_each_fault_is_reported_with_its_fix(found, levels: str, said: str) -> N
     seen = list(found)
     assert [one.level for one in seen] == levels.split()
     assert said in " ".join(one.text for one in seen)
-    assert all(bool(one.mend) == (one.level != "well") for one in seen)
+    assert all(bool(one.fix) == (one.level != "ok") for one in seen)
 
 
 def test_the_api_certificates_expiry_is_that_of_the_served_certificate(
@@ -193,8 +193,8 @@ def test_a_host_without_an_agent_gets_local_checks(tmp_path) -> None:
 
 def test_an_external_proxy_without_envoy_is_advised_to_start_one_or_to_give_it_back():
     (finding,) = cluster.check_proxies(Proxies((Problem("web-sidecar-proxy", NOT_CONNECTED, cause=Cause.NO_ENVOY),)))
-    assert "`mesh connect envoy -proxy-id web-sidecar-proxy`" in finding.mend
-    assert "-release" in finding.mend
+    assert "`mesh connect envoy -proxy-id web-sidecar-proxy`" in finding.fix
+    assert "-release" in finding.fix
 
 
 @pytest.mark.parametrize(("node", "is_cause"), [("n1", True), ("n2", False)])
@@ -203,8 +203,8 @@ def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, 
     local = (Problem("web-sidecar-proxy", NOT_CONNECTED, "web", Cause.NO_ENVOY),)
     service = Service("web", 1, 1, why, failing_check="Connect Sidecar Listening", failing_node="n1")
     (finding,) = cluster.check_services(Overview((service,)), local, node)
-    assert finding.mend.startswith("no Envoy is connected for the external proxy web-sidecar-proxy") == is_cause
-    assert ("`mesh check` on that node" in finding.mend) != is_cause
+    assert finding.fix.startswith("no Envoy is connected for the external proxy web-sidecar-proxy") == is_cause
+    assert ("`mesh check` on that node" in finding.fix) != is_cause
 
 
 @pytest.mark.parametrize(
@@ -219,13 +219,13 @@ def test_a_stopped_envoy_explains_a_failing_sidecar_check_on_its_own_node(node, 
 )
 def test_the_fix_follows_the_failing_check_and_not_its_output(name, fix):
     service = Service("web", 1, 1, "check 'Node Maintenance Mode' on x", failing_check=name, failing_node="n1")
-    assert [one.mend.endswith(fix) for one in cluster.check_services(Overview((service,)))] == [True]
+    assert [one.fix.endswith(fix) for one in cluster.check_services(Overview((service,)))] == [True]
 
 
 @pytest.mark.parametrize(("cause", "is_port"), [(Cause.PORT_IN_USE, True), (Cause.OTHER, False)])
 def test_only_a_port_that_is_in_use_is_reported_as_one(cause, is_port):
     (finding,) = cluster.check_proxies(Proxies((Problem("web-sidecar-proxy", "already in use", cause=cause),)))
-    assert (finding.level == "failure", "stop the program" in finding.mend) == (is_port, is_port)
+    assert (finding.level == "failure", "stop the program" in finding.fix) == (is_port, is_port)
 
 
 def test_a_collector_that_rejects_the_spans_of_all_workers_is_reported_once():
@@ -234,7 +234,7 @@ def test_a_collector_that_rejects_the_spans_of_all_workers_is_reported_once():
     assert [(finding.level, finding.text) for finding in cluster.check_proxies(proxies)] == [("warning", text)]
 
 
-@pytest.mark.parametrize(("members", "level"), [("1", "well"), ("2", "warning")])
+@pytest.mark.parametrize(("members", "level"), [("1", "ok"), ("2", "warning")])
 def test_a_raised_health_score_matters_only_with_other_members(members, level):
     stats = own().stats | {"serf_lan": {"health_score": "2", "members": members}}
     assert [finding.level for finding in cluster.check_agent(AgentSelf({}, stats)) if finding.name == "gossip"] == [
@@ -246,4 +246,4 @@ def test_an_address_without_a_listener_is_reported_once_and_is_harmless_only_if_
     repeated = msgspec.structs.replace(SILENT, silent=SILENT.silent * 3)
     found = {finding.name: finding for finding in cluster.check_not_listening(repeated, SOME)}
     assert len(list(cluster.check_not_listening(repeated, SOME))) == len(found) == 3
-    assert {name for name, finding in found.items() if "harmless" not in finding.advice} == {"called", "spread"}
+    assert {name for name, finding in found.items() if "harmless" not in finding.fix} == {"called", "spread"}

@@ -15,7 +15,7 @@ from mesh.resources import review
 from mesh.resources.caveats import Caveat
 
 # The codes of `mesh analyze` that are not warnings, and those that are not in the group `configuration`.
-LEVELS = {"not-checked": "unknown", "no-caller": "well"} | dict.fromkeys(
+LEVELS = {"not-checked": "unknown", "no-caller": "ok"} | dict.fromkeys(
     [
         "gateway-status",
         "replication-conflict",
@@ -98,7 +98,7 @@ def test_configuration_warnings_follow_those_about_live_traffic():
 @pytest.mark.parametrize(("code", "is_ok"), [("no-effect", True), ("no-workload", False)])
 def test_policies_are_ok_unless_a_finding_is_about_access(code, is_ok):
     found = check_policies([Analyzed(code, "api", "", "", "", ())])
-    assert any((one.name, one.level) == ("policies", "well") for one in found) == is_ok
+    assert any((one.name, one.level) == ("policies", "ok") for one in found) == is_ok
 
 
 @pytest.mark.parametrize(

@@ -67,7 +67,7 @@ def test_the_first_finding_names_why_the_cluster_is_unusable(agent, members, lea
     first = sort_findings(check_connection(agent, members, leader))[0]
     assert first.level == "failure"
     assert cause in first.text
-    assert fix in first.mend
+    assert fix in first.fix
 
 
 def test_a_failed_join_matters_only_while_the_agent_is_alone_and_meant_to_join():
@@ -75,9 +75,9 @@ def test_a_failed_join_matters_only_while_the_agent_is_alone_and_meant_to_join()
         return [one.level for one in check_connection(agent, members, "10.0.0.2:8300")]
 
     failed = own(last_error="Connection refused")
-    assert levels(failed, server("s1")) == ["warning", "well"]
-    assert levels(failed, server("s1"), CLIENT) == ["well"]
-    assert levels(AgentSelf({}, failed.stats), server("s1")) == ["well"]
+    assert levels(failed, server("s1")) == ["warning", "ok"]
+    assert levels(failed, server("s1"), CLIENT) == ["ok"]
+    assert levels(AgentSelf({}, failed.stats), server("s1")) == ["ok"]
 
 
 def test_a_subscription_stream_that_is_down_is_reported_if_the_servers_offer_one():
@@ -86,7 +86,7 @@ def test_a_subscription_stream_that_is_down_is_reported_if_the_servers_offer_one
     assert not has_subscriptions(AgentSelf({}, {"consul": {"server": "true"}}), [server("s1", ft_sub="1")])
     gauges = [("mesh.subscriptions.current", 0), ("mesh.host1.subscriptions.current", 1), ("other", 0)]
     found = [list(connection.check_subscriptions(Metrics((Gauge(*one),)))) for one in gauges]
-    assert [[one.level for one in each] for each in found] == [["warning"], ["well"], []]
+    assert [[one.level for one in each] for each in found] == [["warning"], ["ok"], []]
 
 
 def edge(source: str, destination: str, failed: int = 0, denied: int = 0) -> EdgeRow:
@@ -103,7 +103,7 @@ def diagnosed(
     found = check_traffic(
         traffic, overview, analysis, lambda wanted: calls[wanted["direction"]], find_gateways=lambda _: gateways
     )
-    return [one for one in found if one.level != "well" or one.mend]
+    return [one for one in found if one.level != "ok" or one.fix]
 
 
 @pytest.mark.parametrize(
@@ -143,7 +143,7 @@ def test_failing_calls_are_reported_with_their_cause(name, given, cause, fix):
     (found,) = diagnosed(edge("web", name, failed=100), **given)
     assert (found.name, found.level) == (name, "failure")
     assert cause in found.text
-    assert fix in found.mend
+    assert fix in found.fix
 
 
 @pytest.mark.parametrize(
@@ -158,7 +158,7 @@ def test_failing_calls_are_reported_with_their_cause(name, given, cause, fix):
 def test_the_metrics_name_a_cause_without_live_calls(counted, cause, fix):
     (found,) = diagnosed(EdgeRow(source="web", destination="db", requests=100, failed=100, **counted))
     assert cause in found.text
-    assert fix in found.mend
+    assert fix in found.fix
 
 
 @pytest.mark.parametrize(("instances", "level"), [(1, "failure"), (2, "warning")])
@@ -170,10 +170,10 @@ def test_a_failed_host_precedes_the_services_that_fail_with_it(instances, level)
     found = cluster.with_node_outages([*cluster.check_members(members), *cluster.check_services(overview)])
     host, api, db, *_ = sort_findings(found)
     assert [(one.name, one.level) for one in (host, api, db)] == [("members", level), ("api", level), ("db", level)]
-    assert api.mend.endswith("mesh force-leave b")
+    assert api.fix.endswith("mesh force-leave b")
     if level == "failure":
         assert host.text.endswith("no healthy instance: api, db")
-        assert host.mend.endswith("mesh force-leave b")
+        assert host.fix.endswith("mesh force-leave b")
 
 
 def test_few_failed_calls_recovered_services_and_denials_are_not_failures():
@@ -228,15 +228,15 @@ def test_calls_that_have_only_just_stalled_are_a_warning():
 def test_a_failing_instance_is_named_even_if_ejection_hides_its_failures(failed, level, seen, fix):
     row = InstanceRow(service="api", text="c1: sick", node="c1", address="10.0.0.2:21000", working_peers=1, **seen)
     (found,) = diagnosed(edge("web", "api", failed), instances=(row,))
-    assert (found.level, found.mend[: len(fix)]) == (level, fix)
+    assert (found.level, found.fix[: len(fix)]) == (level, fix)
     assert found.text.endswith(": c1: sick; 1 other instance OK")
 
 
-@pytest.mark.parametrize(("unanswered_s", "stalled", "level"), [(0, 0, "well"), (90, 0, "well"), (90, 1, "warning")])
+@pytest.mark.parametrize(("unanswered_s", "stalled", "level"), [(0, 0, "ok"), (90, 0, "ok"), (90, 1, "warning")])
 def test_a_slow_instance_is_blamed_only_if_its_calls_have_stalled(unanswered_s, stalled, level):
     row = InstanceRow(service="api", text="c1 is slower", unanswered_s=unanswered_s)
     (found,) = diagnosed(EdgeRow(source="web", destination="api", requests=100, stalled=stalled), slow=(row,))
-    assert (found.level, "restart" in found.mend) == (level, bool(stalled))
+    assert (found.level, "restart" in found.fix) == (level, bool(stalled))
     assert found.text.endswith(": c1 is slower")
 
 
@@ -415,7 +415,7 @@ def test_a_pod_network_that_only_hosts_cannot_reach_is_named(callee, caller, fix
     catalog = {"api": [CatalogInstance(service_meta=callee)], "billing": [CatalogInstance(service_meta=caller)]}
     overview = Overview((Service("api", 0, 1, ""),))
     (finding,) = check_traffic(traffic, overview, (), lambda _: (), find_instances=catalog.get)
-    assert fix in finding.mend
+    assert fix in finding.fix
 
 
 def test_a_missing_address_is_not_blamed_on_the_firewall():

@@ -37,8 +37,8 @@ def test_the_first_certificate_to_expire_sets_the_deadline(day, has_leader, leve
 def test_a_working_host_and_an_older_agent_have_no_warning():
     calls, site = findings(1.9, has_leader=True, public=[(30 * DAY_S, "shop")])
     assert (calls.level, site.level, "would stop at" in calls.text, "28 days" in site.text) == (
-        "well",
-        "well",
+        "ok",
+        "ok",
         True,
         True,
     )

@@ -36,7 +36,7 @@ def test_a_limit_is_suggested_only_for_the_deepest_service_whose_instances_all_t
     edges = edge("web", "api"), edge("api", "db"), edge("web", "cart")
     found = findings(*edges, failing_instances=late)
     assert list(found) == ["db"]
-    assert "set max_inbound_requests" in found["db"].mend
+    assert "set max_inbound_requests" in found["db"].fix
 
 
 def test_a_slow_suspect_is_overloaded_only_if_its_calls_have_increased():

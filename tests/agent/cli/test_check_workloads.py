@@ -14,7 +14,7 @@ def fixes(*rules, age_min=1):
     rows = tuple(ExternalCalls("web", host, port, "denied", at, protocol) for host, port, protocol in calls)
     listed = [Rule(source_name=source, destination_name=name, action=action) for source, name, action in rules]
     found = check_missing_intentions(denied_pairs(ObservedEgress(rows), NOW), lambda _: listed)
-    return [one.advice.partition(": ")[2] for one in found]
+    return [one.fix.partition(": ")[2] for one in found]
 
 
 def test_a_denied_call_is_reported_until_it_is_allowed_or_old():

@@ -59,7 +59,7 @@ async def test_a_suspect_precedes_an_unrelated_failure_even_as_a_hint():
     culprit = inject(app, "slow")
     app.run(60)
     first, second, *_ = await findings_of(app, Finding.of(kinds.PROXIES_DENIED, "denied"))
-    assert (first.name, first.level, second.level) == (culprit.name, "well", "failure")
+    assert (first.name, first.level, second.level) == (culprit.name, "ok", "failure")
 
 
 @pytest.mark.parametrize("seconds", [50, 300])
@@ -119,7 +119,7 @@ async def test_a_version_that_rejects_calls_is_a_suspect_although_no_caller_fail
     app.services[0].fault = lambda instance, path: (0.0, instance == 2 and path == "/list" and REFUSED)
     app.run(50)
     first, *_ = await findings_of(app)
-    assert (first.code, first.name, first.level) == ("suspect", "s0", "well")
+    assert (first.code, first.name, first.level) == ("suspect", "s0", "ok")
     assert "got a 4xx response" in first.text
     assert "only at version v2 on n2" in first.text
     app.services[0].fault = None
@@ -178,7 +178,7 @@ async def test_a_deny_comes_first_with_its_remedy(is_local):
     denials = app.denied if is_local else ()
     first, *rest = await findings_of(app, *workloads.check_missing_intentions(denials, lambda _: ()), denials=denials)
     assert (first.code, first.name, first.level) == ("calls-denied", "s2", "failure")
-    assert ("mesh intention create s0 s2" if is_local else "mesh explain -from s0 -to s2") in first.mend
+    assert ("mesh intention create s0 s2" if is_local else "mesh explain -from s0 -to s2") in first.fix
     assert effects_of(rest, first) == {"s0"}
     assert "calls-denied" not in {finding.code for finding in rest}
 
@@ -189,7 +189,7 @@ async def test_a_deny_that_the_callers_own_host_enforces_comes_first_with_its_re
     app.run(60)
     first, *rest = await findings_of(app, *workloads.check_missing_intentions(denials, lambda _: ()), denials=denials)
     assert (first.code, first.name, first.level) == ("calls-denied", "s2", "failure")
-    assert "mesh intention create s0 s2" in first.mend
+    assert "mesh intention create s0 s2" in first.fix
     assert effects_of(rest, first) == {"s0"}
 
 
@@ -205,7 +205,7 @@ async def test_the_caller_is_no_suspect_after_a_deny_during_which_it_backed_off(
         assert "s0" not in [suspect.service for suspect in (await traffic_of(app)).suspects]
 
 
-@pytest.mark.parametrize(("effect", "level"), [((2.0, True), "failure"), ((0.3, False), "well")], ids=["cut", "lossy"])
+@pytest.mark.parametrize(("effect", "level"), [((2.0, True), "failure"), ((0.3, False), "ok")], ids=["cut", "lossy"])
 async def test_a_link_is_named_instead_of_the_services_behind_it(effect, level):
     app = shop(entries=2)
     app.network = lambda *hosts: effect if len(set(hosts)) == 2 else (0.0, False)

@@ -69,4 +69,4 @@ def test_logins_that_could_not_be_repeated_are_named():
 
     assert not list(users.check_logins([login("ann", META_BYTES_MAX)]))
     large, other = users.check_logins([login("bob", META_BYTES_MAX + 1), login("", META_BYTES_MAX + 1)])
-    assert (large.text[:4], large.level, other.level) == ("bob:", "warning", "well")
+    assert (large.text[:4], large.level, other.level) == ("bob:", "warning", "ok")

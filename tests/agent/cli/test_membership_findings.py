@@ -26,7 +26,7 @@ def test_a_join_token_is_reported_while_it_works_long_after_its_last_use(created
     hours = {"CreateTime": created_h, "LastUseTime": used_h, "ExpirationTime": expires_h}
     times = {name: NOW + timedelta(hours=value) for name, value in hours.items() if value is not None}
     token = msgspec.convert({"ID": "abc", "Role": "client", "UsesLeft": 9, **times}, JoinToken)
-    assert [one.mend for one in check_join_tokens([token], NOW)] == ["mesh join-token revoke abc"] * is_reported
+    assert [one.fix for one in check_join_tokens([token], NOW)] == ["mesh join-token revoke abc"] * is_reported
 
 
 @pytest.mark.parametrize(
@@ -37,4 +37,4 @@ def test_a_compromised_host_is_reported_after_it_has_left(field, fix):
     tls = msgspec.convert({"Required": True, "GossipEncrypted": True, "Members": [], field: ["stolen"]}, AgentsTls)
     (found,) = check_compromised(tls)
     assert "stolen" in found.text
-    assert fix in found.mend
+    assert fix in found.fix

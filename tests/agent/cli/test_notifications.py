@@ -72,4 +72,4 @@ def test_a_firewall_is_blamed_only_if_another_port_of_the_host_is_open(open_coun
                 sock.listen()
         tags = {"role": "consul", "port": str(rpc.getsockname()[1])}
         found = check_server_ports([Member("s1", 1, tags, addr="127.0.0.1", port=gossip.getsockname()[1])])
-        assert [f"open port {tags['port']}" in finding.advice for finding in found] == [True] * is_blamed
+        assert [f"open port {tags['port']}" in finding.fix for finding in found] == [True] * is_blamed

@@ -7,7 +7,7 @@ from agent.interfaces.analysis.checks.proxies import Proxy, ProxyList, StaleAgen
 
 def problems(*proxies, stale=()):
     found = check_updates(ProxyList(proxies, stale), own_node="here")
-    return [(one.level, one.text.partition(":")[0]) for one in found if one.level != "well"]
+    return [(one.level, one.text.partition(":")[0]) for one in found if one.level != "ok"]
 
 
 def proxy(state, age_s, node="c1"):
@@ -34,5 +34,5 @@ def test_a_proxy_that_is_starting_or_has_not_reported_is_no_problem():
 
 def test_a_revoked_node_is_not_reported_as_cut_off_from_the_servers():
     found = ProxyList((proxy("pending", 200),), (StaleAgent("c1", 200), StaleAgent("c2", 90)))
-    ((text, fix),) = ((one.text, one.mend) for one in check_updates(found, revoked=("c1",)))
+    ((text, fix),) = ((one.text, one.fix) for one in check_updates(found, revoked=("c1",)))
     assert ("c1" in text + fix, "`mesh check` on c2" in fix) == (False, True)

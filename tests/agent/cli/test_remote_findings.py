@@ -33,16 +33,16 @@ def test_each_problem_of_a_datacenter_has_its_next_step(servers, level, fix):
     (found,) = check_remote_clusters([cluster], ())
     assert (found.name, found.level) == ("datacenter dc2", level)
     assert problem in found.text
-    assert fix in found.mend
+    assert fix in found.fix
     for text in ("reworded", "of different clusters"):
         cluster = RemoteCluster("dc2", is_peer=False, is_trusted=True, problem=text, cause=as_caused(problem).cause)
-        assert [(one.level, one.mend) for one in check_remote_clusters([cluster], ())] == [(level, found.mend)]
+        assert [(one.level, one.fix) for one in check_remote_clusters([cluster], ())] == [(level, found.fix)]
 
 
 @pytest.mark.parametrize(
     ("state", "problem", "level"),
     [
-        ("ACTIVE", "", "well"),
+        ("ACTIVE", "", "ok"),
         ("ACTIVE", "skipped", "warning"),
         ("FAILING", "refused", "failure"),
         ("PENDING", "", "warning"),
@@ -51,7 +51,7 @@ def test_each_problem_of_a_datacenter_has_its_next_step(servers, level, fix):
 def test_a_peering_is_reported_once_also_without_permission_to_read_it(state, problem, level):
     cluster = RemoteCluster("east", is_peer=True, is_trusted=True, problem=problem)
     (found,) = check_remote_clusters([cluster], [Peering("east", state, problem)])
-    assert (found.level, bool(found.mend)) == (level, level != "well")
+    assert (found.level, bool(found.fix)) == (level, level != "ok")
     assert [one.text for one in check_remote_clusters([cluster], ())] == ([problem] if problem else [])
 
 
@@ -60,7 +60,7 @@ def test_failing_remote_calls_name_their_hop_and_are_no_misspelled_upstream():
     (found,) = check_traffic(TRAFFIC, Overview(()), (), lambda _: (), lambda *_: hop)
     assert found.text.endswith("api@dc2 fails at the hop `remote gateway`: dc2 has no mesh gateway")
     (found,) = check_traffic(TRAFFIC, Overview(()), (), lambda _: ())
-    assert "mesh explain -from web -to api@dc2" in found.mend
+    assert "mesh explain -from web -to api@dc2" in found.fix
     assert traffic_view.services_table(TRAFFIC, traffic_view.Overview(())).rows[0].cells[-1] == "in the datacenter dc2"
 
 

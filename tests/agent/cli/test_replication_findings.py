@@ -17,9 +17,9 @@ def findings(primary="dc1", *, enabled=True, **fields):
 @pytest.mark.parametrize(
     ("fields", "level", "words"),
     [
-        ({}, "well", "follow dc1 without lag"),
+        ({}, "ok", "follow dc1 without lag"),
         ({"enabled": False}, "warning", "mesh replication enable"),
-        ({"enabled": False, "disabled": True}, "well", "turned off"),
+        ({"enabled": False, "disabled": True}, "ok", "turned off"),
         ({"lag_seconds": 12.0}, "warning", "lag by 12 s"),
         ({"lag_seconds": 600.0, "last_error_message": "No path to datacenter"}, "failure", "600 s: No path"),
         ({"enabled": False, "paused": "dc1 is now a different cluster"}, "failure", "mesh replication resume"),
@@ -29,7 +29,7 @@ def findings(primary="dc1", *, enabled=True, **fields):
 def test_the_state_of_a_secondary_is_one_finding(fields, level, words):
     (found,) = findings(**fields)
     assert found.level == level
-    assert words in f"{found.text} {found.mend}"
+    assert words in f"{found.text} {found.fix}"
 
 
 def test_a_datacenter_without_a_primary_has_no_finding():
@@ -41,7 +41,7 @@ def test_hidden_denies_and_a_weaker_default_policy_are_warnings():
     found = findings(
         hidden_restrictions=hidden, default_intention_policy="allow", primary_default_intention_policy="deny"
     )
-    assert [one.level for one in found] == ["well", *["warning"] * 12]
+    assert [one.level for one in found] == ["ok", *["warning"] * 12]
     assert "hide 2 more" in found[-2].text
     assert "deny in dc1 and allow here" in found[-1].text
 

@@ -46,7 +46,7 @@ def test_an_agent_with_another_default_than_the_cluster_is_named(members, cluste
     own = AgentSelf({"NodeName": "s1"}, {"default_policy": {"cluster_intentions": cluster}})
     found = list(check_intention_policies(own, members(**settings)))
     assert [one.level for one in found] == level.split()
-    assert all(text in one.text and one.mend for one in found)
+    assert all(text in one.text and one.fix for one in found)
 
 
 @pytest.mark.parametrize(

@@ -11,7 +11,7 @@ from mesh.causes import Cause
 def test_a_listener_without_its_namespace_is_not_blamed_on_the_registration():
     problem = {"ProxyId": "web", "Reason": "cannot listen", "Cause": Cause.UNKNOWN_NAMESPACE.value}
     finding, *_ = check_proxies(msgspec.convert({"Problems": [problem]}, Proxies))
-    assert finding.advice.startswith("start the container")
+    assert finding.fix.startswith("start the container")
 
 
 @pytest.mark.parametrize("state", ["revoked", "denied"])

@@ -47,7 +47,7 @@ async def test_a_slow_service_precedes_the_callers_that_time_out():
     app.run(60)
     cause, effect = (await findings_of(app))[:2]
     assert (cause.name, cause.level, effect.name) == (name, "failure", "s0")
-    assert effect.mend.startswith(f"start with {name}")
+    assert effect.fix.startswith(f"start with {name}")
 
 
 @pytest.mark.parametrize("seconds", [20, 60, 600])

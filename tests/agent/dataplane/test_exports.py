@@ -88,7 +88,7 @@ async def test_calls_with_an_unread_trace_header_are_a_hint_until_they_end(autoj
         assert hints() == []
         await mesh.request(headers={"Uber-Trace-Id": "1:2:0:1"})
         text = "calls get no spans, because Mesh does not read their trace header uber-trace-id; this affects api, web"
-        assert hints() == [("well", text)]
+        assert hints() == [("ok", text)]
         await trio.sleep(601)
         mesh.tables.flush_logs()
         assert hints() == []

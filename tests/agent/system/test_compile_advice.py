@@ -35,7 +35,7 @@ def test_there_is_no_command_without_usable_sources(tmp_path, url):
     assert command_for(tmp_path, {"url": url}) == []
 
 
-@pytest.mark.parametrize(("advice", "expected"), [("run pip", [("well", "run pip")]), ("", [])])
+@pytest.mark.parametrize(("advice", "expected"), [("run pip", [("ok", "run pip")]), ("", [])])
 def test_mesh_check_passes_on_the_advice_as_a_hint(advice, expected):
     findings = check_agent(AgentSelf({}, {"build": {"compile_advice": advice}}))
-    assert [(finding.level, finding.advice) for finding in findings if finding.name == "data plane"] == expected
+    assert [(finding.level, finding.fix) for finding in findings if finding.name == "data plane"] == expected

@@ -184,4 +184,4 @@ async def test_mesh_check_has_one_finding_for_each_workload_with_the_log_to_read
     (finding,) = check_internal_errors(recent_errors()[::2], "node1")
     assert (finding.name, finding.level) == ("pod shop/web", "warning")
     assert finding.text == "Mesh had an internal error while removing it on node1 (KeyError), 3s ago"
-    assert finding.advice.endswith("the log of the container `cni` on node1")
+    assert finding.fix.endswith("the log of the container `cni` on node1")

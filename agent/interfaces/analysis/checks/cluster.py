@@ -645,7 +645,7 @@ def with_node_outages(found: Sequence[Finding]) -> list[Finding]:
     effect = f"as a result, {'; '.join(effects)}"
     fix = f"start the host {node} and its agent, or remove the node permanently: mesh force-leave {node}"
     return [
-        replace(one, level="failure", text=f"{one.text}; {effect}", mend=fix)
+        replace(one, level="failure", text=f"{one.text}; {effect}", fix=fix)
         if one.check is kinds.MEMBERS_FAILED.check and one.level == "warning"
         else one
         for one in found

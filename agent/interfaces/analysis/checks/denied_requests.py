@@ -12,7 +12,7 @@ from mesh.findings.declaration import Level
 from mesh.findings.objects import node_refs, service_ref
 from mesh.names import fold
 
-_LEVELS: Final[dict[str, Level]] = {"failure": "failure", "warning": "warning", "hint": "well"}
+_LEVELS: Final[dict[str, Level]] = {"failure": "failure", "warning": "warning", "hint": "ok"}
 
 
 def check_denied_requests(traffic: Traffic) -> Iterator[Finding]:

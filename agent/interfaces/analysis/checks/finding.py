@@ -20,8 +20,8 @@ _UNDECLARED: Final = Check(group=None)
 class Finding(msgspec.Struct, frozen=True, kw_only=True):
     """The result of one check. Create it with `of`.
 
-    `name` is the check, or the service or resource that has the problem. The `level` "well" means OK, and `mend` is the
-    suggested fix. `code`, `name` and `qualifier` identify a problem for as long as it lasts.
+    `name` is the check, or the service or resource that has the problem. `code`, `name` and `qualifier`
+    identify a problem for as long as it lasts.
     """
 
     group: str
@@ -29,7 +29,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     level: Level
     text: str
     code: str
-    mend: str = ""
+    fix: str = ""
     failed_node: str = ""  # the node whose outage causes the problem
     has_last_resort: bool = False  # the service still gets the mesh's calls on such a node
     objects: tuple[ObjectRef, ...] = ()  # those that cause it; they can change while it lasts
@@ -62,7 +62,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
             level=level or kind.levels[0],
             text=text,
             code=kind.code,
-            mend=fix,
+            fix=fix,
             qualifier=qualifier,
         )
         return found.with_objects(objects)
@@ -79,7 +79,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def shown(self) -> tuple[str, str, Level, str, str]:
         """The parts that are printed. Findings with the same parts are repetitions, whatever objects cause them."""
-        return self.group, self.name, self.level, self.text, self.mend
+        return self.group, self.name, self.level, self.text, self.fix
 
     @property
     def title(self) -> str:
@@ -87,26 +87,16 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         return self.check.title or self.name
 
     @property
-    def subject(self) -> str:
-        """The `name`, as the API calls it."""
-        return self.name
-
-    @property
-    def advice(self) -> str:
-        """The suggested fix, as the API calls it."""
-        return self.mend
-
-    @property
     def note(self) -> str:
         """The text and the fix, as a note about a write."""
-        return f"{self.text}; {self.mend}" if self.mend else self.text
+        return f"{self.text}; {self.fix}" if self.fix else self.text
 
 
 def received_finding(code: str, subject: str, text: str, advice: str, *, group: str = "configuration") -> Finding:
     """Return a finding that another process has reported. An undeclared code is a warning in `group`."""
     if kind := KINDS.get(code):
         return Finding.of(kind, text, advice, name=subject, group=group)
-    return Finding(group=group, name=subject, level="warning", text=text, code=code, mend=advice)
+    return Finding(group=group, name=subject, level="warning", text=text, code=code, fix=advice)
 
 
 def merged(findings: Iterable[Finding]) -> list[Finding]:
@@ -121,7 +111,7 @@ def notes_by_subject(findings: Iterable[Finding]) -> dict[str, tuple[str, ...]]:
     """Return the notes of the findings, by their subjects."""
     notes: dict[str, tuple[str, ...]] = {}
     for finding in findings:
-        notes[finding.subject] = (*notes.get(finding.subject, ()), finding.note)
+        notes[finding.name] = (*notes.get(finding.name, ()), finding.note)
     return notes
 
 

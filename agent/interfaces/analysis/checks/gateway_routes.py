@@ -102,7 +102,7 @@ def without_repeats(findings: Iterable[Finding], of_sidecars: Iterable[Finding])
         known.setdefault((finding.code, finding.text), set()).update(map(str, finding.objects))
     for finding in findings:
         causes = known.get((finding.code, finding.text))
-        if causes is None or (finding.objects[0].type == "resource" and finding.subject not in causes):
+        if causes is None or (finding.objects[0].type == "resource" and finding.name not in causes):
             yield finding
 
 

@@ -160,7 +160,7 @@ class PolicyChecks:
         before = {finding.shown for finding in (await effects(()) if after else ())}
         specs = [document_of(entry).table for entry in proposed if entry.kind == RESOURCE]
         named = {fold(host) for spec in specs for host in (spec.text("host"), *spec.texts("hosts"))}
-        return [found for found in after if found.shown not in before or found.subject in named]
+        return [found for found in after if found.shown not in before or found.name in named]
 
     async def _provider_inputs(
         self, backend: Backend, entries: Iterable[ConfigEntry], proposed: Sequence[ConfigEntry], options: ReadOptions

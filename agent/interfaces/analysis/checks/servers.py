@@ -184,6 +184,4 @@ def check_backup_copies(servers: Sequence[ServerBackups], now: datetime) -> Iter
     if others := [server.node for server in servers if server.path and not server.has_copy_command]:
         text = f"Mesh does not copy the backups of {list_names(others)} to another machine"
         fix = "set snapshot_agent.copy.args there, and restart the agent"
-        yield Finding.of(
-            kinds.BACKUPS_NOT_COPIED, text, fix, *node_refs(others), level="warning" if copying else "well"
-        )
+        yield Finding.of(kinds.BACKUPS_NOT_COPIED, text, fix, *node_refs(others), level="warning" if copying else "ok")

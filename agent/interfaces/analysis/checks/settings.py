@@ -95,5 +95,5 @@ def check_auth_method(method: AuthMethod) -> Iterator[Finding]:
             text,
             "map sub or oid, which never change",
             name=subject,
-            level="warning" if is_entra else "well",
+            level="warning" if is_entra else "ok",
         )

@@ -18,7 +18,7 @@ from mesh.findings.declaration import Level
 from mesh.findings.objects import node_refs, service_ref, service_refs
 from mesh.names import fold
 
-_LEVELS: Final[tuple[Level, ...]] = ("well", "warning", "failure")
+_LEVELS: Final[tuple[Level, ...]] = ("ok", "warning", "failure")
 
 
 def with_suspects(
@@ -39,7 +39,7 @@ def with_suspects(
     stopped = [row for row in traffic.stopped if (row.source, row.destination) in forbidden]
 
     def worst_level(names: Iterable[str]) -> Level:
-        return max((levels.get(name, "well") for name in names), key=_LEVELS.index)
+        return max((levels.get(name, "ok") for name in names), key=_LEVELS.index)
 
     if hosts := traffic.suspect_hosts:
         causes = dict.fromkeys(map(fold, (*hosts.services, *hosts.affected)), hosts.name)
@@ -67,9 +67,9 @@ def with_suspects(
         if 0 < len(slow := [route.name for route in routes if route.extra_ms]) < len(routes):
             text += f"; slow routes: {list_names(slow)}"
         finding = Finding.of(kinds.SUSPECT, text, fix, service_ref(name))
-        if (own := rest.pop(fold(name), None)) and own.level != "well":
+        if (own := rest.pop(fold(name), None)) and own.level != "ok":
             finding = replace(own, name=name, text=f"{own.text}; {text}")
-        yield replace(finding, level="well" if fold(name) in reported else level, is_suspect=True)
+        yield replace(finding, level="ok" if fold(name) in reported else level, is_suspect=True)
     for row in stopped:  # a caller may hide its errors, and so be no suspect
         if row.change:
             yield _of_forbidden(row.source, row.destination, f"changes: {row.change}", "warning")
@@ -77,9 +77,9 @@ def with_suspects(
         if not (cause := causes.get(key)):
             yield finding
         elif hosts and key in map(fold, hosts.services):
-            yield replace(finding, mend=f"start with the {cause}; if that is healthy, {finding.mend}", caused_by=cause)
+            yield replace(finding, fix=f"start with the {cause}; if that is healthy, {finding.fix}", caused_by=cause)
         else:
-            yield replace(finding, mend=f"start with {cause}, on which it depends", caused_by=cause)
+            yield replace(finding, fix=f"start with {cause}, on which it depends", caused_by=cause)
     yield from denials
     if traffic.unexplained:
         yield Finding.of(kinds.TRAFFIC_UNEXPLAINED, traffic.unexplained, "check the hosts' CPU load and the network")
@@ -174,4 +174,4 @@ def _with_cause(found: Sequence[Finding], suspect: Finding, cause: Finding) -> l
 def _on_host(finding: Finding, host: Finding) -> Finding:
     """Make the outage of a service on a suspect host an effect of that. Its fix stays."""
     is_effect = finding.code == kinds.INSTANCES_CRITICAL.code and set(finding.objects) <= set(host.objects)
-    return replace(finding, caused_by=host.name) if is_effect and host.level != "well" else finding
+    return replace(finding, caused_by=host.name) if is_effect and host.level != "ok" else finding

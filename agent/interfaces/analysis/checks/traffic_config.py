@@ -290,7 +290,7 @@ def _check_chains(
     for chain, view in chains:  # a service's first view is that of any namespace
         causes = Causes(view, chain.service)
         for finding in check(chain, view, causes):
-            problem = replace(finding, mend="").shown
+            problem = replace(finding, fix="").shown
             if view.caller_namespace == ANY_NAMESPACE:
                 general[problem] = finding
             if (known := general.get(problem)) is None:

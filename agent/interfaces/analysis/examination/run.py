@@ -77,7 +77,7 @@ class AgentExamination:
             (scope, *_deciding_parts(finding))
             for scope in self.scopes.keys() - {"host"}
             for finding in self.scopes[scope]
-            if finding.level != "well" and finding.check is not kinds.REDIRECTION_OK.check
+            if finding.level != "ok" and finding.check is not kinds.REDIRECTION_OK.check
         )
         others = (member for member in self.members if member.name != self.node)
         claims = {member.name: claims for member in others if (claims := current_claims(member, now_s))}

@@ -122,7 +122,7 @@ class ConfigApi(StateFamily):
         current = (await self._agents_own.read(GetConfigEntry(entry.kind, entry.name), ReadOptions())).value
         require_stored_key(entry, current)
         found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
-        notices += (f"{one.text}; {one.advice}" for one in found)
+        notices += (f"{one.text}; {one.fix}" for one in found)
         warnings = partial(warning_headers, f"{entry.kind} {entry.name}", notices)
         if current is not None and same_contents(entry, current):
             if not current.is_replicated:

@@ -331,7 +331,7 @@ class IntentionsApi(StateFamily):
         cuts = await self._cuts(request, intention)
         old = (await self._agents_own.read(GetIntention(intention.source, intention.destination), ReadOptions())).value
         is_written = require_applied(await self._backend(request).apply(IntentionUpsert(intention)))
-        notices = [f"{one.text}; {one.advice}" for one in found]
+        notices = [f"{one.text}; {one.fix}" for one in found]
         notices += overruled([old] if old else [], (intention,))
         notices += await self._owner_notices(intention)
         written = await write_findings(self._agents_own, request.rights, (intention,), self._default_allow)

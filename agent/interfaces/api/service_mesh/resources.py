@@ -416,7 +416,7 @@ class ResourcesApi(StateFamily):
             *check_validity(proposed, self._runtime.unix_time_s()),
             *await write_findings(self._agents_own, request.rights, intentions, self._default_allow),
         ):
-            found.setdefault(finding.subject, []).append(finding)
+            found.setdefault(finding.name, []).append(finding)
         if caused := await self._checks.caused_by(backend, proposed):
             first = next(entry for entry in proposed if entry.kind in DEFAULTS_KINDS)
             found.setdefault(name_of(first.kind, first.name), []).extend(map(_with_subject, caused))
@@ -638,7 +638,7 @@ class ResourcesApi(StateFamily):
         if not names:
             return []
         found = await self._of_gateway_routes(backend, await self._gateways.read(backend, options, proposed), proposed)
-        return [finding for finding in found if finding.subject in names and finding.group == "access"]
+        return [finding for finding in found if finding.name in names and finding.group == "access"]
 
     async def _to_analyze(self, request: ApiRequest) -> tuple[Backend, list[ConfigEntry]]:
         """Return the state to analyze and the entries in the body. Without mesh:read, they must be the caller's own."""
@@ -888,15 +888,15 @@ def _applied_json(
 
 def _with_subject(finding: Finding) -> Finding:
     """Return a finding for the notes of another entry than its subject."""
-    return replace(finding, text=f"{finding.subject}: {finding.text}")
+    return replace(finding, text=f"{finding.name}: {finding.text}")
 
 
 def _finding_json(finding: Finding) -> AnalysisFinding:
     return {
         "Code": finding.code,
-        "Subject": finding.subject,
+        "Subject": finding.name,
         "Text": finding.text,
-        "Advice": finding.advice,
+        "Advice": finding.fix,
         "Qualifier": finding.qualifier,
         "Objects": finding.objects,
     }

@@ -59,7 +59,7 @@ def test_mesh_check_names_the_rpc_port_for_a_linked_agent_that_cannot_join():
     stats = {"serf_lan": {"linked": "true"}, "join": {"last_error": "no RPC connection to 10.0.0.1:30830: timed out"}}
     finding, _ = check_connection(AgentSelf({}, stats), (), None)
     assert "10.0.0.1:30830" in finding.text
-    assert "8301" not in finding.mend
+    assert "8301" not in finding.fix
 
 
 async def test_a_caller_without_a_certificate_is_no_member_under_any_name():

@@ -290,7 +290,7 @@ async def test_a_host_that_allows_its_callers_but_not_the_gateway_is_reported_wi
     for one in (Intention("web", PAY), Intention("*", PAY, "deny")):
         await backend.apply(IntentionUpsert(one))
     (found,) = await egress_findings(backend, state, "dc1", True)
-    assert (found.code, found.advice) == ("egress-denied", f"mesh intention create -replace edge {PAY}")
+    assert (found.code, found.fix) == ("egress-denied", f"mesh intention create -replace edge {PAY}")
     assert [cause.name for cause in found.objects if cause.kind.startswith("Gateway")] == [MUTUAL["metadata"]["name"]]
     await backend.apply(IntentionUpsert(Intention("edge", PAY)))
     assert await egress_findings(backend, state, "dc1", True) == ()

@@ -154,8 +154,8 @@ def test_a_missing_ca_file_is_one_finding_for_all_sidecars():
     problems = (Problem(f"worker-{number}", warning, "worker", warning.cause) for number in range(36))
     (finding,) = check_proxies(Proxies(tuple(problems)))
     assert finding.text == f"{warning} (for worker)"
-    assert "provide the file or Secret on this host" in finding.mend
-    assert "registration" not in finding.mend
+    assert "provide the file or Secret on this host" in finding.fix
+    assert "registration" not in finding.fix
 
 
 def test_a_denied_secret_is_not_blamed_on_its_companion():

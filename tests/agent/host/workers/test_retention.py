@@ -146,7 +146,7 @@ async def test_a_draining_worker_is_listed_with_its_connections_and_its_time_lef
             assert re.fullmatch(expected, _state(row))
             (hint,) = hints(workers)
             assert "still carry 4 connections, and are draining" in hint.text
-            assert re.search(r"resets those connections in \d+m", hint.mend)
+            assert re.search(r"resets those connections in \d+m", hint.fix)
     async with host.agent() as workers:
         await streams[0].aclose()
         await until(lambda: replaced_rows(workers)[0]["Replaced"]["Connections"] == 2)

@@ -161,7 +161,7 @@ async def test_a_diff_names_the_limits_that_a_declared_protocol_imposes(declarat
 async def test_a_conflict_is_reported_once_for_the_resource_that_loses(second, subject, text):
     findings = await analyse(MemoryBackend(), [rewriting("exact"), second], datacenter="dc1")
     (found,) = (one for one in findings if one.code == "does-not-count")
-    assert found.subject == subject
+    assert found.name == subject
     assert text in found.text
 
 

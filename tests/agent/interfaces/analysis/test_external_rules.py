@@ -48,7 +48,7 @@ async def backend_with(proxy):
 async def test_a_write_names_its_effect_and_the_analysis_repeats_only_problems(proxy, rule, code, text):
     backend, checks = await backend_with(proxy), PolicyChecks(dict)
     effects = await checks.of_external_calls(backend, entries(BANK, rule))
-    assert [(found.code, text in f"{found.text}; {found.advice}") for found in effects] == [(code, True)] * bool(code)
+    assert [(found.code, text in f"{found.text}; {found.fix}") for found in effects] == [(code, True)] * bool(code)
     await backend.apply(EntriesApply(written=entries(BANK, rule)))
     assert await checks.of_external_calls(backend, entries(service_entry("other.example"))) == []
     assert any(found in effects for found in await checks.of_all(backend)) == (code == "no-effect")
@@ -65,7 +65,7 @@ async def test_a_new_provider_names_the_workloads_that_now_call_its_host_directl
 async def test_tls_origination_to_a_starttls_port_is_never_silent(port):
     rules = entries(service_entry("bank.example", "TCP", port), TLS)
     effects = await PolicyChecks(dict).of_external_calls(await backend_with(UNIT), rules)
-    assert [(effect.code, "STARTTLS" in effect.advice) for effect in effects] == [("redirected", True)]
+    assert [(effect.code, "STARTTLS" in effect.fix) for effect in effects] == [("redirected", True)]
 
 
 async def test_a_write_names_the_calls_that_bypass_a_mesh_wide_rule():

@@ -39,13 +39,13 @@ def test_a_source_that_names_pods_with_the_default_account_is_reported(services,
     (found,) = findings(new(*services, web()), rule)
     assert (found.code, found.name) == ("unmatched-source", "web_shop => api_shop")
     assert f"does not {verb} the calls of Deployment shop/web" in found.text
-    assert "kubectl -n shop create serviceaccount web`, and set `serviceAccountName: web`" in found.advice
+    assert "kubectl -n shop create serviceaccount web`, and set `serviceAccountName: web`" in found.fix
     assert findings(new(*services, web("web")), rule) == []
 
 
 def test_pods_with_their_own_account_need_an_intention_from_it():
     cluster, rule = new(service("web", HTTP), web("front")), ("web_shop", "api_shop", "deny")
-    assert [one.advice for one in findings(cluster, rule)] == ["add the same intention from front_shop"]
+    assert [one.fix for one in findings(cluster, rule)] == ["add the same intention from front_shop"]
     assert findings(cluster, rule, ("front_shop", "api_shop", "allow"))
     assert findings(cluster, rule, ("front_shop", "api_shop", "deny")) == []
 
@@ -53,7 +53,7 @@ def test_pods_with_their_own_account_need_an_intention_from_it():
 def test_an_account_with_a_dot_is_reported_with_its_name_in_the_mesh():
     cluster = new(web("a.b"))
     (found,) = findings(cluster, ("a.b_shop", "api_shop"))
-    assert cluster.identity("web-5d8f-x") in found.advice
+    assert cluster.identity("web-5d8f-x") in found.fix
 
 
 def test_the_controller_reports_the_source_on_its_service_intentions():
@@ -67,7 +67,7 @@ def test_the_controller_reports_the_source_on_its_service_intentions():
 def test_an_allow_for_an_account_is_reported_if_a_service_lists_the_port():
     cluster, rule = new(service("metrics", METRICS), web("web")), ("prometheus", "web_shop")
     (found,) = findings(cluster, rule)
-    assert (found.code, found.advice) == ("uncovered-port", "add an intention from prometheus to metrics_shop")
+    assert (found.code, found.fix) == ("uncovered-port", "add an intention from prometheus to metrics_shop")
     assert findings(cluster, rule, ("prometheus", "metrics_shop")) == []
     cluster.apply(service("web", HTTP))
     assert findings(cluster, rule) == [], "the intention is for that Service"
@@ -93,21 +93,21 @@ def test_an_upgraded_installation_lists_the_pods_that_would_lose_their_name():
     (found,) = findings(cluster, rule, default_allow=True)
     assert (found.code, found.name) == ("stored-identity", "Deployment shop/web")
     assert "from it to api_shop, and name its pods default_shop instead of web_shop" in found.text
-    assert "serviceAccountName: web" in found.advice
+    assert "serviceAccountName: web" in found.fix
     assert findings(upgraded(service("web", HTTP), web("web")), rule, default_allow=True) == []
 
 
 def test_copying_the_intentions_leaves_only_the_advice_to_switch():
     cluster, rules = upgraded(service("web", HTTP), web("front")), [("web_shop", "api_shop"), ("edge", "web_shop")]
     (found,) = findings(cluster, *rules)
-    assert "from web_shop to the source front_shop, and of web_shop to the destination front_shop" in found.advice
+    assert "from web_shop to the source front_shop, and of web_shop to the destination front_shop" in found.fix
     (found,) = findings(cluster, *rules, ("front_shop", "api_shop"), ("edge", "front_shop"))
-    assert (found.name, "accountIdentity=true" in found.advice) == ("Kubernetes", True)
+    assert (found.name, "accountIdentity=true" in found.fix) == ("Kubernetes", True)
 
 
 def test_an_intention_that_would_only_apply_in_a_rebuilt_cluster_is_reported():
     (found,) = findings(upgraded(service("metrics", METRICS), web("web")), ("web_shop", "api_shop"))
-    assert "copy the intentions from web_shop to the source metrics_shop" in found.advice
+    assert "copy the intentions from web_shop to the source metrics_shop" in found.fix
 
 
 def test_an_upgraded_installation_lists_inherited_intentions():
@@ -115,7 +115,7 @@ def test_an_upgraded_installation_lists_inherited_intentions():
     cluster.apply(service("metrics", METRICS))
     (found,) = findings(cluster, rule)
     assert "to its port 9100" in found.text
-    assert "of web_shop to the destination metrics_shop" in found.advice
+    assert "of web_shop to the destination metrics_shop" in found.fix
     assert findings(cluster, rule, ("edge", "metrics_shop")) == []
 
 

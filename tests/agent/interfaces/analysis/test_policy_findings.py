@@ -148,9 +148,7 @@ async def test_a_provider_with_several_ports_must_have_the_named_one(port, codes
 async def test_a_provider_needs_an_intention_under_a_default_deny():
     backend = await with_provider(providers(), custom())
     checks = PolicyChecks(dict, default_allow=False)
-    assert [one.advice for one in await checks.of_all(backend)] == [
-        "allow them: mesh intention create -replace api authz"
-    ]
+    assert [one.fix for one in await checks.of_all(backend)] == ["allow them: mesh intention create -replace api authz"]
     allowed = DENY_CHECKS | {"Sources": [{"Name": "api", "Action": "allow"}]}
     assert await checks.of_all(backend, entries(json.dumps(allowed))) == ()
 
@@ -198,7 +196,7 @@ async def test_a_login_that_needs_entra_ids_address_is_reported(fields, claim, i
     assert ("xms_edov" in (await findings(backend, policy)).get("changed-meaning", "")) == is_reported
 
 
-@pytest.mark.parametrize(("caller", "expected"), [("job", ("no-caller", "well")), ("api", ("no-workload", "warning"))])
+@pytest.mark.parametrize(("caller", "expected"), [("job", ("no-caller", "ok")), ("api", ("no-workload", "warning"))])
 async def test_the_allowlist_of_a_job_between_its_runs_is_only_a_hint(caller, expected):
     manifest = {
         "apiVersion": "networking.istio.io/v1",
@@ -226,7 +224,7 @@ async def test_a_deny_for_an_absent_namespace_or_port_is_reported(rule, advice):
     caller = Service("p", "p", kind="connect-proxy", port=21001, meta={"namespace": "staging"}, proxy=Proxy("web"))
     await backend.apply(Register(Node("n1", "10.0.0.1"), service=caller))
     found = await PolicyChecks(lambda: {"n1": CURRENT}).of_all(backend)
-    assert [finding.mend for finding in found] == ([advice] if advice else [])
+    assert [finding.fix for finding in found] == ([advice] if advice else [])
 
 
 @pytest.mark.parametrize(("name", "codes"), [("envoy", []), ("file", []), ("other", ["no-collector"])])

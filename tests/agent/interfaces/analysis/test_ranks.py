@@ -14,7 +14,7 @@ from mesh.traffic.policy import HashPolicy, LoadBalancing
 
 def reason(rank, **balancing):
     target = TargetConfig("api", (), load_balancing=LoadBalancing(**{"panic_threshold": 0.0} | balancing))
-    return rank_reason(EndpointConfig("n1/api", "10.0.0.1", 21000).with_rank(rank), target)
+    return rank_reason(EndpointConfig("n1/api", "10.0.0.1", 21000, rank=rank), target)
 
 
 @pytest.mark.parametrize("rank", get_args(Rank))
@@ -41,5 +41,5 @@ def test_the_reason_names_the_calls_that_hashing_and_panic_mode_send():
 def test_a_withdrawn_instance_has_its_actual_reason(check_id, output, weight, expected):
     checks = (Check("n1", check_id, "", "critical", output=output),) if check_id else ()
     row = ServiceHealth(Node("n1", "10.0.0.1"), Service("api", "api", weights=Weights(weight, 1)), checks)
-    endpoint = EndpointConfig("n1/api", "10.0.0.1", 21000).with_rank("withdrawn")
+    endpoint = EndpointConfig("n1/api", "10.0.0.1", 21000, rank="withdrawn")
     assert rank_reason(endpoint, TargetConfig("api", ()), row) == expected

@@ -122,7 +122,7 @@ async def test_a_route_without_instances_is_blamed_on_the_route_and_the_subsets_
     route = resource("VirtualService", hosts=["api"], http=[{"route": to_v2}])
     rule = resource("DestinationRule", host="api", subsets=[{"name": "v2", "labels": {"version": "v2"}}])
     (found,) = await analyse(await catalog(sidecar("api")), [route, rule], datacenter="dc1")
-    assert (found.code, found.subject, found.qualifier) == ("no-instance", "api", "v2.api")
+    assert (found.code, found.name, found.qualifier) == ("no-instance", "api", "v2.api")
     assert [(cause.type, str(cause)) for cause in found.objects] == [
         ("service", "api"),
         ("resource", "VirtualService default/one"),

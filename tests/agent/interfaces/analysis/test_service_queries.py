@@ -57,7 +57,7 @@ async def test_the_intentions_decide_why_a_failing_service_has_stopped_calling(a
     await api.put("/v1/connect/intentions/exact", {"Action": "allow"}, source="s0", destination="*")
     first, *_ = await findings_of(api, app)
     assert (first.code, first.name, first.is_suspect) == (code, name, True)
-    assert fix in first.mend
+    assert fix in first.fix
 
 
 @pytest.mark.parametrize(
@@ -96,9 +96,9 @@ def since(monkeypatch):
 @pytest.mark.parametrize(
     ("output", "age_s", "healthy", "expected"),
     [
-        (STOPPING, 0, 1, ("service-deploying", "well")),
-        (f"The container{UNREPORTED}", 0, 1, ("service-deploying", "well")),
-        (f"It does not listen{PORT_CLOSED}", 0, 1, ("service-deploying", "well")),
+        (STOPPING, 0, 1, ("service-deploying", "ok")),
+        (f"The container{UNREPORTED}", 0, 1, ("service-deploying", "ok")),
+        (f"It does not listen{PORT_CLOSED}", 0, 1, ("service-deploying", "ok")),
         (f"It does not listen{PORT_CLOSED}", DEPLOYMENT_S, 1, ("instances-critical", "warning")),
         ("Its HEALTHCHECK fails", 0, 1, ("instances-critical", "warning")),
         (STOPPING, 0, 0, ("instances-critical", "failure")),

@@ -80,8 +80,8 @@ async def test_a_dead_application_and_a_silent_agent_are_both_named(api, silent,
     assert f"check 'Serf Health Status' on {silent}" in service.text
     assert "alias" not in service.text
     assert service.text.endswith(f"the mesh still sends calls to {silent} as a last resort")
-    assert f"start the agent on {silent}" in service.mend
-    assert "fix the cause of the failing check" in service.mend
+    assert f"start the agent on {silent}" in service.fix
+    assert "fix the cause of the failing check" in service.fix
     await register(api, "n3", service={"Service": "api"}, checks=[UP])
     assert not any("last resort" in one.text for one in await check())
 

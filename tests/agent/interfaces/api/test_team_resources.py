@@ -692,8 +692,8 @@ def test_conflicts_between_namespaces_are_listed_until_the_name_is_shared():
         ingress("checked", host="other.test", namespace="other", auth_url="https://pay.test/check"),
     )
     (found,) = host_conflicts(stored(*ALL_APIS, *routes))
-    assert (found.subject, "belongs to Ingress prod/pay" in found.text) == ("HTTPRoute default/shop", True)
-    assert not list(host_conflicts(stored(*ALL_APIS, *routes, sharing(found.advice.split('"')[1], PORTS))))
+    assert (found.name, "belongs to Ingress prod/pay" in found.text) == ("HTTPRoute default/shop", True)
+    assert not list(host_conflicts(stored(*ALL_APIS, *routes, sharing(found.fix.split('"')[1], PORTS))))
 
 
 async def test_an_operators_conflicting_routes_are_stored_and_reported(send):

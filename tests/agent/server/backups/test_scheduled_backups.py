@@ -196,7 +196,7 @@ async def test_a_new_leaders_backup_restores_and_check_names_the_server_without_
         response = await route.handler(ApiRequest("GET", route.pattern, Params("")))
         servers = msgspec.json.decode(response.body, type=list[ServerBackups])
         well, warning = check_backups(servers, max(one.last_success for one in servers))
-        assert (well.level, warning.level) == ("well", "warning")
+        assert (well.level, warning.level) == ("ok", "warning")
         assert f"on {name}, 0 min old" in well.text
         assert "not scheduled on s3" in warning.text
 
@@ -210,13 +210,13 @@ def reported(**changes: object) -> ServerBackups:
     ("servers", "age_s", "levels"),
     [
         ([reported(path="")], 0, []),
-        ([reported()], HOUR_S, ["well"]),
+        ([reported()], HOUR_S, ["ok"]),
         ([reported()], 3 * HOUR_S, ["failure"]),
         ([reported(last_error_message="full")], 0, ["failure"]),
         ([reported(last_file="")], 0, ["warning"]),
-        ([reported(), reported(leader=False, last_error_message="full")], 0, ["well", "warning"]),
+        ([reported(), reported(leader=False, last_error_message="full")], 0, ["ok", "warning"]),
         ([reported(path=""), reported(leader=False)], 0, ["failure"]),
-        ([reported(), reported(leader=False, path="", query_error="timed out")], 0, ["well", "unknown"]),
+        ([reported(), reported(leader=False, path="", query_error="timed out")], 0, ["ok", "unknown"]),
     ],
 )
 def test_check_reports_failing_overdue_and_partly_configured_backups(servers, age_s, levels):
