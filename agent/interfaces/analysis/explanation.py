@@ -517,7 +517,7 @@ class CalledPort:
             near = {endpoint_id(other): other.service for other, _address in neighbours_among(callers, rows)}
             listener = undeclared_port_listener(self._inputs, row, (address, number), near, self._here, [])
         else:
-            general = any_port_listener(self.render, row, address, detects=True)
+            general = any_port_listener(self.render, row, address)
             listener = outbound_at(general, number) if number else general
         if listener is not None:
             self.listener, self.exists, self.other_names = listener, True, ()

@@ -98,7 +98,7 @@ def bypass_problems(caller: Caller, config: EffectiveConfig, host: ExternalHost,
 
 def _effect(service: Service, egress: Egress, routed: RoutedHost) -> _Effect | None:
     """Return None if the caller's connections to the host pass its sidecar anyway."""
-    proxy, settings = service.proxy, service.proxy_settings
+    proxy = service.proxy
     if proxy is None:
         return None
     if not proxy.is_host_workload:
@@ -106,7 +106,7 @@ def _effect(service: Service, egress: Egress, routed: RoutedHost) -> _Effect | N
         return None if proxy.mode == "transparent" or routed.host.label in declared else _PLAIN
     if egress.workload.mesh_only.value or routed.host.is_in(VIRTUAL_NETWORK):
         return None
-    if not routed.is_redirected(settings):
+    if not routed.redirects_port:
         if routed.negotiates_tls:
             return _NEGOTIATED
         return _EXPORTS if routed.is_for_exports else _DEFAULTS
