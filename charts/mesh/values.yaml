@@ -21,27 +21,14 @@ clusterName: kubernetes
 # The data planes to install: node (a privileged DaemonSet), sidecar (an injection webhook), or both.
 modes: [node, sidecar]
 logLevel: info
-# The release whose defaults apply: "0.3", "0.4", "0.5" or "0.8". A value that is null below is on from the release that added it.
-# By default a new installation gets the newest, and an existing one keeps its own.
-defaultsVersion: ""
-# A pod's identity is its service account, and nothing about it is stored. Run `mesh check` before you turn it on.
-accountIdentity: null
 # Pods accept mTLS at ports that no Service lists.
-allPorts: null
+allPorts: true
 # Applications see their caller's IP. Otherwise they see their own, which breaks Redis Sentinel and similar systems.
-preserveSourceIP: null
+preserveSourceIP: true
 # Open the ports of admission webhooks, conversion webhooks and aggregated APIs to callers outside the mesh.
-openApiServerPorts: null
+openApiServerPorts: true
 # The CIDRs from which those ports can be reached. By default any, because the API server's address depends on the network.
 apiServerSources: []
-# Follow the zones of nodes, wildcard DestinationRules, and each Service's sessionAffinity, internalTrafficPolicy and
-# trafficDistribution. In a running mesh, this changes which pods get the calls. It lets the controller read nodes.
-serviceRouting: null
-# As after `istioctl install`: an ALLOW for istio-ingressgateway-service-account admits the gateway, Gateways may use the
-# ports 8080 and 8443 for 80 and 443, and REGISTRY_ONLY lets pods reach the cluster's Services outside the mesh.
-istioConventions: null
-# The Services that Flagger generates inherit the intentions of their Canary's Service. It lets the controller read Canaries.
-canaryIntentions: null
 # Add the ClusterRoles mesh-view and mesh-edit to Kubernetes' view, edit and admin, and so to everybody who has those.
 aggregateTeamRoles: false
 # Callers outside the cluster reach pods at the ports 61000 to 64999 of their nodes. Set it if VMs cannot reach pod IPs,
@@ -131,8 +118,8 @@ controller:
   port: 0
   # The APIs whose custom resources Mesh follows. Remove one that another controller in this cluster should keep.
   apis: [gateway-api, istio, consul]
-  # Make `kubectl apply` reject an invalid resource of these APIs: true or false. By default, on for new installations.
-  rejectInvalid: null
+  # Make `kubectl apply` reject an invalid resource of these APIs.
+  rejectInvalid: true
   # A Secret with `tls.crt` and `tls.key` for mesh-controller.NAMESPACE.svc, and their CA as PEM, unless the Secret has
   # `ca.crt`. By default they are generated in the cluster.
   existingTlsSecret: ""
@@ -140,11 +127,8 @@ controller:
   # With cert-manager.io/inject-ca-from, cert-manager sets the webhooks' CA bundle instead of the controller.
   webhookAnnotations: {}
   # The namespaces in which the controller may read Secrets and deploy Gateways, besides its own, that of Istio's gateways
-  # and those with the RoleBinding mesh-gateways. They must exist. ["*"] allows all, and so does an empty list with defaultsVersion "0.3".
+  # and those with the RoleBinding mesh-gateways. They must exist. ["*"] allows all.
   secretNamespaces: []
-  # Limit the token of each sidecar and gateway to its pod's IP and cluster IPs. All servers must run 0.4 or later,
-  # so with `join` it is off until you set it.
-  bindAddresses: null
   resources:
     requests: {cpu: 50m, memory: 128Mi}
   # The resources of the pod's other containers, and of the hooks and the test of nodes.
@@ -189,8 +173,8 @@ node:
   # Namespaces whose pods never join the mesh, and start while Mesh is down. Mesh's own and kube-system always do.
   exemptNamespaces: []
   # Give new pods an init container that waits until their traffic is redirected, and let pods outside the mesh start while
-  # the node agent is down: true or false. By default, on for new installations.
-  guard: null
+  # the node agent is down.
+  guard: true
   # Remove the startup taint from a node once its agent is ready. It lets the controller patch nodes.
   removeStartupTaint: false
   # The key of that taint, by default mesh/not-ready.
@@ -241,8 +225,7 @@ gateways:
 
 # Ingress resources. A class gets its gateway, with the settings of `gateways`, when the first Ingress names it.
 ingress:
-  # true or false. By default, on for new installations.
-  enabled: null
+  enabled: true
   # The IngressClass. "" creates none.
   className: mesh
   # Make it the cluster's default class.

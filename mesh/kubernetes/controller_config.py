@@ -76,13 +76,12 @@ class NodeConfig(Section, frozen=True, kw_only=True):
 
 
 class InstallationConfig(Section, frozen=True, kw_only=True):
-    """The state that is created in the cluster. An empty `defaults_version` is decided there too.
+    """The state that is created in the cluster.
 
     The CA in `tls_secret` is copied to the webhooks, to Mesh's namespace and to `ca_namespaces`. Without that Secret,
     the chart renders the CA itself.
     """
 
-    defaults_version: str = ""
     generates_keys: bool = False
     generates_certificate: bool = False
     tls_secret: str = ""
@@ -97,10 +96,9 @@ class NodeTestConfig(Section, frozen=True, kw_only=True):
 
 
 class HookConfig(Section, frozen=True, kw_only=True):
-    """The values that only the chart's hook needs. `may_bind_all` is false if they decide the Secrets' namespaces."""
+    """The values that only the chart's hook needs."""
 
     servers: int
-    may_bind_all: bool
     node_test: NodeTestConfig | None = None
 
 
@@ -112,10 +110,7 @@ class ControllerConfig(Section, frozen=True, kw_only=True):
     and pods reach it at `url`. `join` has the addresses through which agents find the cluster. `apis` are those
     whose custom resources are followed. `metrics_port` serves Prometheus, also in sidecars and gateways, unless it is
     0. If there are `secret_namespaces`, any other namespace needs a `Grant`. With `all_ports`, pods accept mTLS
-    at ports that no Service lists. With `service_routing`, calls follow the zones of nodes, the settings of Services
-    for kube-proxy, and wildcard DestinationRules. With `bind_addresses`, the token of a sidecar or a gateway can
-    register only its own pod's addresses. With `preserve_source_ip`, applications see their callers' addresses. With
-    `account_identity`, a pod is named by its service account, and no identity is stored.
+    at ports that no Service lists. With `preserve_source_ip`, applications see their callers' addresses.
     """
 
     namespace: str = "mesh-system"
@@ -144,14 +139,9 @@ class ControllerConfig(Section, frozen=True, kw_only=True):
     all_ports: bool = False
     open_api_server_ports: bool = False  # those of webhooks and aggregated APIs, for callers outside the mesh
     api_server_sources: tuple[str, ...] = ()  # the networks of those callers; empty: any
-    service_routing: bool = False
-    bind_addresses: bool = False
     node_ports: bool = False  # callers outside the cluster reach pods at ports of their nodes
     linked_agents: bool = False  # the agents of pods send heartbeats to the servers instead of gossiping
     preserve_source_ip: bool = msgspec.field(default=False, name="preserveSourceIP")
-    account_identity: bool = False
-    istio_conventions: bool = False  # the accounts, target ports and registry of `istioctl install`
-    canary_intentions: bool = False  # see `mesh.kubernetes.enrollment.canaries`
     virtual_network: str = VIRTUAL_NETWORK
 
     def __post_init__(self) -> None:

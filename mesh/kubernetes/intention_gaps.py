@@ -11,8 +11,8 @@ import msgspec
 from mesh.authz.connections import authorize
 from mesh.kubernetes.catalog import KUBERNETES, POD_KEY
 from mesh.kubernetes.enrollment.accounts import account_identity
-from mesh.kubernetes.enrollment.identity import workload_key
-from mesh.kubernetes.objects import Object, Pod
+from mesh.kubernetes.objects import Pod
+from mesh.kubernetes.owners import topmost_owner
 from mesh.kubernetes.workload import Workload
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service
 from mesh.model.intention import WILDCARD, Intention
@@ -38,7 +38,7 @@ class PodGroup(msgspec.Struct, frozen=True, kw_only=True, order=True):
 
     @property
     def by_account(self) -> str:
-        """The identity that the pods have in a new installation."""
+        """The identity of the pods. A controller of PREVIOUS may have given them another one."""
         return account_identity(self.account, self.namespace)
 
     def account_fix(self, identity: str) -> str:
@@ -60,13 +60,13 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True):
 
 def pod_group(pod: Pod, workload: Workload) -> PodGroup:
     """Return the group of a pod in the mesh."""
-    key = workload_key(pod, Object(), workload.service_account, "")
+    owner = topmost_owner(pod)
     services = ((one.name, tuple(sorted({port.target_port for port in one.ports}))) for one in workload.services)
     return PodGroup(
-        namespace=key.namespace,
-        kind=key.kind,
-        name=key.name,
-        account=key.service_account,
+        namespace=owner.namespace,
+        kind=owner.kind,
+        name=owner.name,
+        account=workload.service_account,
         identity=workload.services[0].name,
         services=tuple(sorted(one for one in services if one[1])),
     )

@@ -1,9 +1,11 @@
-"""The pods in the catalog, grouped by the workload that owns them."""
+"""The workload that owns a pod, and the pods in the catalog by their workload."""
 
+import re
 from collections.abc import Sequence
-from typing import NamedTuple
+from typing import Final, NamedTuple
 
 from mesh.kubernetes.catalog import KUBERNETES, POD_KEY
+from mesh.kubernetes.objects import Pod
 from mesh.model.catalog import Service
 from mesh.model.check import NodeHealth, ServiceHealth
 from mesh.model.kubernetes_services import pod_owner
@@ -11,9 +13,12 @@ from mesh.model.slices import Sliced
 from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.workload_identity import NAMESPACE_KEY
 
+_TEMPLATE_LABELS: Final = {"pod-template-hash": "Deployment", "rollouts-pod-template-hash": "Rollout"}
+_SCHEDULED_JOB: Final = re.compile(r"(.+)-[0-9]{8,}")  # a CronJob appends the minutes since 1970
+
 
 class Owner(NamedTuple):
-    """A Deployment, Argo Rollout, StatefulSet, DaemonSet or Job, or a Pod without any of these."""
+    """A workload, such as a Deployment or a Job, or a Pod without an owner."""
 
     namespace: str
     name: str
@@ -23,6 +28,18 @@ class Owner(NamedTuple):
 def owner_of(instance: Service) -> Owner:
     """Return the workload of an instance that is a pod."""
     return Owner(instance.meta.get(NAMESPACE_KEY, ""), *pod_owner(instance.meta, instance.tags))
+
+
+def topmost_owner(pod: Pod) -> Owner:
+    """Return the workload of a pod, by its owner reference."""
+    metadata = pod.metadata
+    kind, name = next(((one.kind, one.name) for one in metadata.owner_references), ("Pod", metadata.name))
+    for label, owner_kind in _TEMPLATE_LABELS.items():
+        if kind == "ReplicaSet" and label in metadata.labels:
+            kind, name = owner_kind, name.removesuffix(f"-{metadata.labels[label]}")
+    if kind == "Job" and (scheduled := _SCHEDULED_JOB.fullmatch(name)):
+        kind, name = "CronJob", scheduled[1]
+    return Owner(metadata.namespace, name, kind)
 
 
 def pods_by_owner(nodes: Sequence[NodeHealth]) -> Sliced[dict[Owner, dict[str, list[ServiceHealth]]]]:

@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from mesh.kubernetes.catalog import instance_labels
-from mesh.kubernetes.enrollment.identity import listing_services
+from mesh.kubernetes.enrollment.accounts import listing_services
 from mesh.kubernetes.workload import INBOUND_PORT, OUTBOUND_PORT, Enrollment, Workload, WorkloadGateway, WorkloadService
 from mesh.model.catalog import DECLARED_TAGS, EDGE_KINDS, INBOUND_REDIRECT_PORT, INDIRECT_PORTS
 from mesh.model.ports import PORTS_MAX
@@ -19,13 +19,7 @@ _ID_PART_MAX: Final = 110  # two parts, the UID's prefix and the sidecar's suffi
 _NEVER: Final = "87600h"  # the check needs no heartbeat, because gossip reports an agent that has failed
 
 
-class _InstanceOptions(msgspec.Struct, frozen=True, kw_only=True):
-    is_last_resort: bool = False
-    is_former: bool = False
-    has_left: bool = False
-
-
-class Instance(_InstanceOptions, frozen=True):
+class Instance(msgspec.Struct, frozen=True, kw_only=True):
     """One service of one pod. `body` is registered with `token`, and `is_ready` is the pod's readiness."""
 
     service_id: str
@@ -33,6 +27,9 @@ class Instance(_InstanceOptions, frozen=True):
     body: dict[str, object]
     token: str
     is_ready: bool
+    is_last_resort: bool
+    is_former: bool
+    has_left: bool
 
     def __repr__(self) -> str:
         return f"Instance({self.service_id!r})"
@@ -72,9 +69,16 @@ def instances_of(enrollment: Enrollment, address: str, *, is_remote: bool) -> It
         else:
             sidecar = _sidecar(workload, service, service_id, address, is_remote=is_remote)
             body |= {"Ports": _ports(service), "Connect": {"SidecarService": sidecar}}
-        options = {"is_last_resort": service.is_last_resort, "is_former": service.is_former}
-        options["has_left"] = bool(service.former_labels)
-        yield Instance(service_id, workload.uid, body, enrollment.token, service.is_ready, **options)
+        yield Instance(
+            service_id=service_id,
+            uid=workload.uid,
+            body=body,
+            token=enrollment.token,
+            is_ready=service.is_ready,
+            is_last_resort=service.is_last_resort,
+            is_former=service.is_former,
+            has_left=bool(service.former_labels),
+        )
 
 
 def _ports(service: WorkloadService) -> list[dict[str, object]]:
@@ -139,7 +143,7 @@ def _sidecar(
         config[INDIRECT_PORTS] = indirect
     if own := msgspec.to_builtins(_workload_ports(workload, service), str_keys=True):
         config[WORKLOAD_PORTS] = own
-    # Older agents read only the first tag, which gets the cluster IP in the pod's own family.
+    # Consul's clients know only the first tag, which gets the cluster IP in the pod's own family.
     cluster_ips = sorted(service.cluster_ips, key=lambda one: (":" in one) != (":" in address))
     port = service.ports[0].port if service.ports else 0
     return {

@@ -7,23 +7,22 @@ can be set up before the assignment lists the pod, so an assignment never remove
 from collections.abc import Collection, Iterable
 from typing import Final
 
+import msgspec
 from msgspec.structs import replace
 
 from mesh.kubernetes.registration import Instance, instances_of
-from mesh.kubernetes.workload import Enrollment, NodePort, WithNodePorts, Workload
+from mesh.kubernetes.workload import Enrollment, NodePort, Workload
 
 EARLY_S: Final = 30.0  # how far an assignment may lag behind a pod's start
 
 
-class _WithLimits(WithNodePorts, frozen=True, kw_only=True):
-    without_source_ip: frozenset[str] = frozenset()
-
-
-class SavedRoster(_WithLimits, frozen=True):
+class SavedRoster(msgspec.Struct, frozen=True):
     """The state that lets an agent restart while the controller is down."""
 
     enrollments: tuple[Enrollment, ...]
     addresses: dict[str, str]
+    node_ports: tuple[NodePort, ...] = ()
+    without_source_ip: frozenset[str] = frozenset()
 
 
 class Roster:

@@ -10,7 +10,6 @@ from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.objects import Object, Service
 from mesh.model.kubernetes_services import CLIENT_IP, LOCAL, LOCALITY_KEY, NODE_KEY, ROUTING_KEY, SAME_NODE, SAME_ZONE
 
-OPT_IN: Final = "set the chart's value serviceRouting to true"
 _DISTRIBUTIONS: Final = {"PreferClose": SAME_ZONE, SAME_ZONE: SAME_ZONE, SAME_NODE: SAME_NODE}
 _TOPOLOGY_MODE: Final = "service.kubernetes.io/topology-mode"
 
@@ -30,32 +29,30 @@ def pod_locality(labels: Mapping[str, str], of_node: str) -> str:
 
 def location_meta(node_name: str, locality: str, config: ControllerConfig) -> dict[str, str]:
     """Return the metadata of an instance on a node. Clusters that share a datacenter can have equal node names."""
-    if not (config.service_routing and node_name):
+    if not node_name:
         return {}
     return {NODE_KEY: f"{config.cluster_name}/{node_name}"} | ({LOCALITY_KEY: locality} if locality else {})
 
 
-def routing_meta(service: Service, config: ControllerConfig) -> dict[str, str]:
+def routing_meta(service: Service) -> dict[str, str]:
     """Return the metadata of each instance of a Service."""
-    settings = _settings(service) if config.service_routing else {}
-    return {ROUTING_KEY: ",".join(settings.values())} if settings else {}
+    settings = _settings(service)
+    return {ROUTING_KEY: ",".join(settings)} if settings else {}
 
 
-def ignored_settings(service: Service, config: ControllerConfig) -> list[str]:
+def ignored_settings(service: Service) -> list[str]:
     """Return a warning for each setting that only kube-proxy follows. Calls from the mesh bypass kube-proxy."""
-    fields = () if config.service_routing else _settings(service)
-    texts = [f"Calls from the mesh ignore {field}. To follow it, {OPT_IN}." for field in fields]
     if service.metadata.annotations.get(_TOPOLOGY_MODE, "").lower() == "auto" and not service.is_headless:
-        texts.append(f"Calls from the mesh ignore {_TOPOLOGY_MODE}. Set trafficDistribution instead.")
-    return texts
+        return [f"Calls from the mesh ignore {_TOPOLOGY_MODE}. Set trafficDistribution instead."]
+    return []
 
 
-def _settings(service: Service) -> dict[str, str]:
-    """Return the settings that differ from the defaults, by field. A headless Service has no use for any."""
+def _settings(service: Service) -> list[str]:
+    """Return the settings that differ from the defaults. A headless Service has no use for any."""
     spec = service.spec
-    found = {
-        "sessionAffinity": CLIENT_IP if spec.session_affinity == CLIENT_IP else "",
-        "internalTrafficPolicy": LOCAL if spec.internal_traffic_policy == LOCAL else "",
-        "trafficDistribution": _DISTRIBUTIONS.get(spec.traffic_distribution, ""),
-    }
-    return {field: value for field, value in found.items() if value and not service.is_headless}
+    found = (
+        CLIENT_IP if spec.session_affinity == CLIENT_IP else "",
+        LOCAL if spec.internal_traffic_policy == LOCAL else "",
+        _DISTRIBUTIONS.get(spec.traffic_distribution, ""),
+    )
+    return [value for value in found if value and not service.is_headless]

@@ -73,7 +73,7 @@ class Workload(msgspec.Struct, frozen=True, omit_defaults=True):
 
     That one has no ports unless it is a Service that selects the pod. Its proxy also serves the `kept_ports`, each with
     the intentions of the listed services, and with `all_ports` every port that is not listed anywhere or among the
-    `reserved_ports`. `port_owners` has the exceptions to the usual choice of a service for a port at the pod's address.
+    `reserved_ports`.
 
     `probe_ports` are the ports that kubelet calls, for probes and lifecycle hooks. A pod that is not transparent has
     no redirection, so its application should listen only on loopback.
@@ -90,16 +90,17 @@ class Workload(msgspec.Struct, frozen=True, omit_defaults=True):
     gateway: WorkloadGateway | None = None
     probe_ports: tuple[int, ...] = ()
     is_transparent: bool = True
-    port_owners: dict[int, str] = {}
     kept_ports: dict[int, tuple[str, ...]] = {}
     all_ports: bool = False
     reserved_ports: tuple[int, ...] = ()
     bound_address: str | None = None  # the pod's IP if its token is limited to that; "" until kubelet reports it
     preserves_source_ip: bool = False
-    strict_ports: tuple[int, ...] = ()  # the kept ports that required mTLS before a Service listed them
     open_ports: tuple[int, ...] = ()  # callers outside the mesh reach them directly
     api_server_ports: tuple[int, ...] = ()  # likewise, but only from the networks in `api_server_sources`
     api_server_sources: tuple[str, ...] = ()
+    # Only a controller of PREVIOUS sends these two.
+    port_owners: dict[int, str] = {}  # the exceptions to the usual choice of a service for a port at the pod's address
+    strict_ports: tuple[int, ...] = ()  # the kept ports that required mTLS before a Service listed them
 
 
 class Enrollment(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -121,21 +122,13 @@ class NodePort(msgspec.Struct, frozen=True, kw_only=True):
     proxy_port: int
 
 
-class WithNodePorts(msgspec.Struct, frozen=True, kw_only=True):
-    """The base class of messages about all pods of an agent. Only a node agent has `node_ports`."""
-
-    node_ports: tuple[NodePort, ...] = ()
-
-
-class _WithUndecided(WithNodePorts, frozen=True, kw_only=True):
-    undecided: tuple[str, ...] = ()  # the UIDs of pods that caused an internal error, and keep their enrollment
-
-
-class Assignment(_WithUndecided, frozen=True):
+class Assignment(msgspec.Struct, frozen=True):
     """All workloads of a node agent or a sidecar. `version` depends only on them, so all controllers agree on it."""
 
     version: str
     enrollments: tuple[Enrollment, ...]
+    node_ports: tuple[NodePort, ...] = ()  # only for a node agent
+    undecided: tuple[str, ...] = ()  # the UIDs of pods that caused an internal error, and keep their enrollment
 
     @classmethod
     def of(

@@ -1,4 +1,4 @@
-"""A real Prometheus in the mesh, after a chart of the previous release was upgraded to serve metrics."""
+"""A real Prometheus in the mesh, after the chart was upgraded to serve metrics."""
 
 import json
 import re
@@ -11,7 +11,6 @@ from tests.k8s.control.custom_resources import GATEWAY_API, define
 from tests.k8s.pods.shop import Shop, container, create_namespace, deployment, idle_pod, service
 from tests.k8s.support import ROOT, SYSTEM, apply, eventually, get, install_chart, kubectl, mesh, rolled_out, run
 from tests.support.gateways.gateway_api import gateway, listener, route
-from tests.tools.record_release import checkout
 
 EXAMPLES = ROOT / "examples/monitoring"
 PROGRAMS = (ROOT / ".tools/prometheus/bin").resolve()  # a static build, which runs in Mesh's image
@@ -68,7 +67,7 @@ def targets(job):
 def cluster():
     """An application in each mode, and a gateway whose listener has the number of the metrics port."""
     define(GATEWAY_API, "gatewayclasses", "gateways", "httproutes")
-    install_chart(chart=checkout("17cc1e85") / "charts/mesh")
+    install_chart()
     install_chart(f"metrics.port={PORT}", "node.drainSeconds=1", flags=["--reuse-values"])
     create_namespace("sidecars", "sidecar")
     apply(service("api"), deployment("v1"), namespace="sidecars")
@@ -123,16 +122,6 @@ def test_applications_are_scraped_with_mtls_once_an_intention_allows_it():
         lambda: {(one["namespace"], one.get("caller")) for one in series("app_scrape")},
         lambda found: found == {(namespace, "prometheus_monitoring") for namespace in ("shop", "sidecars")},
     )
-
-
-def test_an_upgrade_opens_no_ports_until_it_is_asked_to():
-    def is_on():
-        return "allPorts: true" in get("configmap", "mesh-controller", "-n", SYSTEM)["data"]["controller-0.3.yaml"]
-
-    assert not is_on()
-    with SHOP.no_request_fails():
-        install_chart("allPorts=true", flags=["--reuse-values"])
-    assert is_on()
 
 
 def test_the_dashboard_has_data_and_the_alerts_are_evaluated():

@@ -1,6 +1,5 @@
 """`mesh k8s preview`."""
 
-import os
 import sys
 from pathlib import Path
 from typing import Literal
@@ -19,7 +18,7 @@ from agent.cli.kubernetes.controller import FILE, read_controller_config
 @click.option(
     "-config-file",
     type=click.Path(dir_okay=False, path_type=Path),
-    default=lambda: f"/etc/mesh-controller/controller-{os.environ.get('DEFAULTS_VERSION', '')}.yaml",
+    default="/etc/mesh-controller/config.yaml",
     help="The controller's settings. [default: those of its container]",
 )
 @click.option("-kubeconfig", type=FILE, help="A kubeconfig file. [default: the pod's service account]")

@@ -15,7 +15,7 @@ from agent.cli.kubernetes.controller import FILE
 @click.option("-kubeconfig", type=FILE, help="A kubeconfig file. [default: the pod's service account]")
 @click.option("-hook", metavar="JSON", help="Also prepare for an upgrade, with these settings of the chart.")
 def setup(namespace: str, settings: str, kubeconfig: Path | None, hook: str | None) -> None:
-    """Create the chart's Secrets and store its defaults, unless they exist. The chart runs this."""
+    """Create the chart's Secrets, unless they exist. The chart runs this."""
     import msgspec
     import trio
 

@@ -12,7 +12,6 @@ from agent.integrations.kubernetes.events import Events
 from agent.integrations.kubernetes.informer import Informer, Pending
 from agent.integrations.kubernetes.metrics import TaskStats
 from mesh.kubernetes.controller_config import ControllerConfig
-from mesh.kubernetes.enrollment.records import IDENTITY_RECORD, RECORD_LABEL, StoredRecord
 from mesh.kubernetes.gateways.exposure import Exposure
 from mesh.kubernetes.intention_gaps import PodGroup
 from mesh.kubernetes.kinds import NAMESPACE, NODE, POD, SERVICE, Key
@@ -48,21 +47,16 @@ class Context:
         self.namespaces = Informer(kube, NAMESPACE, Object)
         self.pods = Informer(kube, POD, Pod)
         self.services = Informer(kube, SERVICE, Service)
-        self.identities = Informer(
-            kube, IDENTITY_RECORD, StoredRecord, {"labelSelector": RECORD_LABEL}, namespace=config.namespace
-        )
-        self.nodes = Informer(kube, NODE, Object)  # stays empty without `service_routing`
+        self.nodes = Informer(kube, NODE, Object)
         self.grants = Informer(kube, ROLE_BINDING, Grant, {"fieldSelector": f"metadata.name={ROLE}"})
-        has_permissions = config.installation or config.open_api_server_ports  # as of 0.5.0's chart
-        self.registrations = registration_informers(kube) if has_permissions else []
+        self.registrations = registration_informers(kube)
         self._informers: tuple[Informer[Any], ...] = (
             self.namespaces,
             self.pods,
             self.services,
+            self.nodes,
             *self.registrations,
-            *((self.grants,) if config.secret_namespaces and config.installation else ()),  # as of 0.5.0's chart
-            *(() if config.account_identity else (self.identities,)),
-            *((self.nodes,) if config.service_routing else ()),
+            *((self.grants,) if config.secret_namespaces else ()),
         )
 
     def is_synced(self) -> bool:
@@ -88,11 +82,8 @@ class Context:
             dict(self.services.objects),
             self.config.gateways.shares_istio_ingress,
             lambda service: self.config.sync.to_mesh and is_synced(service, self.config),
-            self.config.service_routing,
-            "ingress" in self.config.apis,
-            self.config.account_identity,
+            serves_ingress="ingress" in self.config.apis,
             shares_istio_egress=self.config.gateways.shares_istio_egress,
-            istio_conventions=self.config.istio_conventions,
         )
 
     def api_calls(self) -> ApiCalls:

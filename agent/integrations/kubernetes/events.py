@@ -53,12 +53,7 @@ class Events:
 
     async def _write(self, event: WarningEvent) -> float:
         """Create or renew an event, unless a controller has done so recently. Return its age."""
-        try:
-            stored = await self._client.get(EVENT, event.key, StoredEvent)
-        except ApiError as error:
-            if error.status != 403:  # the role of a chart before 0.9.0 can only create events
-                raise
-            stored = None
+        stored = await self._client.get(EVENT, event.key, StoredEvent)
         now = self._wall_clock()
         if stored is not None and stored.age_s(now) < REPEAT_S:
             return stored.age_s(now)

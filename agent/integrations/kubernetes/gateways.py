@@ -78,8 +78,7 @@ class Provisioner:
             for informer in self._owned.values():
                 nursery.start_soon(informer.run)
             for informer in informers:
-                if informer.kind != DISRUPTION_BUDGET:  # the roles of earlier charts do not cover these
-                    await informer.synced.wait()
+                await informer.synced.wait()
             with ExitStack() as listeners:
                 for informer in informers:
                     listeners.enter_context(informer.listening(lambda _before, _after: self._note_change()))

@@ -14,11 +14,12 @@ from agent.common.definitions.resources import parsed_documents
 from agent.common.parsing.pem_files import read_certificates
 from agent.common.parsing.saved_text import saved_text
 from agent.common.parsing.strict_json import text_as_written
+from agent.integrations.kubernetes.upgrade.previous import previous_config
 from mesh.errors import ConfigError
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.injection.pod import Injector
 from mesh.kubernetes.injection.workloads import inject_workloads
-from mesh.kubernetes.installation import CA_KEY, RECORD, VERSION_KEY
+from mesh.kubernetes.installation import CA_KEY, CONFIG_FILE, RECORD
 
 _KUBECTL_S_MAX: Final = 60.0
 _ADVICE: Final = "Set -mesh-namespace, or pass -image and -ca-file"
@@ -60,12 +61,10 @@ def load_injector(namespace: str, image: str, ca_file: Path | None, url: str) ->
 
 
 def _installed_settings(namespace: str) -> tuple[ControllerConfig, str]:
-    data = _config_map(namespace, "mesh-controller")
-    if "controller.yaml" not in data:  # the name up to 0.4.0
-        data = _config_map(namespace, RECORD) | data
+    files, record = _config_map(namespace, "mesh-controller"), _config_map(namespace, RECORD)
     try:
-        text = data.get("controller.yaml") or data[f"controller-{data[VERSION_KEY]}.yaml"]
-        return msgspec.yaml.decode(text, type=ControllerConfig), data[CA_KEY]
+        of_previous = None if CONFIG_FILE in files else previous_config(record, files)  # the chart of PREVIOUS
+        return of_previous or msgspec.yaml.decode(files[CONFIG_FILE], type=ControllerConfig), (record | files)[CA_KEY]
     except (KeyError, msgspec.DecodeError) as error:
         raise ConfigError(f"cannot read the chart's settings in {namespace}: {error}. {_ADVICE}") from error
 

@@ -59,7 +59,7 @@ class Webhook:
         self._quotas = Informer(context.kube, RESOURCE_QUOTA, ResourceQuota)
 
     async def run(self) -> None:
-        """Follow the namespaces' limits until cancelled. No review waits for them, since earlier roles deny that."""
+        """Follow the namespaces' limits until cancelled. No review waits for them."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._ranges.run)
             nursery.start_soon(self._quotas.run)

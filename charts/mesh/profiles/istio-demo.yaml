@@ -1,6 +1,5 @@
 # The gateways of Istio's demo profile, with its port names. The namespace istio-system must exist.
 # A running gateway fails calls for a few seconds while its ports change.
-istioConventions: true
 istioIngressGateway:
   enabled: true
   ports:

@@ -4,7 +4,6 @@ modes: [node]   # a pod with a transparent sidecar would need the SCC privileged
 node:
   seLinuxType: spc_t   # container_t may not use the sockets that the privileged container creates
   cniPlugin: false   # the network operator owns Multus' configuration
-  guard: true
   cniBinDir: /var/lib/cni/bin
   cniConfDir: /etc/kubernetes/cni/net.d
 testNodes: false   # only the service account mesh-node may run privileged pods

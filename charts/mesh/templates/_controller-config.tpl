@@ -7,10 +7,7 @@
 {{- end }}
 {{- end }}
 
-{{/*
-The controller's configuration file: see mesh/kubernetes/controller_config.py. It takes the root with a
-`fileVersion`.
-*/}}
+{{/* The controller's configuration file: see mesh/kubernetes/controller_config.py. */}}
 {{- define "mesh.controllerConfig" -}}
 namespace: {{ quote .Release.Namespace }}
 clusterName: {{ quote .Values.clusterName }}
@@ -43,22 +40,17 @@ url: https://{{ include "mesh.controllerHost" . }}
 {{- end }}
 injection: {{ toJson $injection }}
 {{- include "mesh.nonEmpty" (dict
-  "admitsInvalid" (include "mesh.isOn" (list . .Values.controller.rejectInvalid) | ne "true")
-  "accountIdentity" (include "mesh.isOnSince" (list . "0.5" .Values.accountIdentity) | eq "true")
-  "canaryIntentions" (include "mesh.isOnSince" (list . "0.8" .Values.canaryIntentions) | eq "true")
-  "istioConventions" (include "mesh.isOnSince" (list . "0.8" .Values.istioConventions) | eq "true")
-  "allPorts" (include "mesh.isOn" (list . .Values.allPorts) | eq "true")
+  "admitsInvalid" (include "mesh.isOn" .Values.controller.rejectInvalid | ne "true")
+  "allPorts" (include "mesh.isOn" .Values.allPorts | eq "true")
   "port" .Values.controller.port
   "nodePorts" .Values.nodePorts
   "linkedAgents" (include "mesh.isLinked" . | eq "true")
-  "openApiServerPorts" (include "mesh.isOnSince" (list . "0.5" .Values.openApiServerPorts) | eq "true")
+  "openApiServerPorts" (include "mesh.isOn" .Values.openApiServerPorts | eq "true")
   "apiServerSources" .Values.apiServerSources
   "virtualNetwork" (((.Values.server.config).connect).virtual_ip_cidr_v4 | default ((.Values.node.config).connect).virtual_ip_cidr_v4)
   "metricsPort" (.Values.metrics).port
   "anonymousMetrics" (.Values.metrics).anonymous
   "imagePullSecrets" (include "mesh.pullSecrets" . | fromJsonArray)
-  "preserveSourceIP" (include "mesh.isOn" (list . .Values.preserveSourceIP) | eq "true")
-  "serviceRouting" (include "mesh.isOn" (list . .Values.serviceRouting) | eq "true")
-  "bindAddresses" (include "mesh.bindsAddresses" . | eq "true")
+  "preserveSourceIP" (include "mesh.isOn" .Values.preserveSourceIP | eq "true")
   "secretNamespaces" (include "mesh.secretNamespaces" . | fromJsonArray)) }}
 {{- end }}

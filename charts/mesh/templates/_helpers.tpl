@@ -20,6 +20,22 @@
 {{ merge (include "mesh.selector" (last .) | fromYaml) $release (($root.Values.global).commonLabels | default dict) | toJson }}
 {{- end }}
 
+{{/* "true" unless the value is false. `--reuse-values` can carry a null, or lack the key. */}}
+{{- define "mesh.isOn" -}}
+{{- if ne (toString .) "false" }}true{{ end -}}
+{{- end }}
+
+{{/* The namespaces in which the controller may read Secrets and deploy Gateways, as JSON. An empty list stands for all. */}}
+{{- define "mesh.secretNamespaces" -}}
+{{- $listed := .Values.controller.secretNamespaces | default list -}}
+{{- if has "*" $listed -}}
+  []
+{{- else -}}
+  {{- $own := list .Release.Namespace (ternary "istio-system" "" (include "mesh.istioGateways" . | ne "{}")) -}}
+  {{- concat $own $listed | compact | uniq | toJson -}}
+{{- end -}}
+{{- end }}
+
 {{- define "mesh.secret" -}}
 {{ .Values.existingSecret | default (ternary "mesh" "mesh-join" (not .Values.joinToken)) }}
 {{- end }}
@@ -43,7 +59,7 @@ mesh-controller.{{ .Release.Namespace }}.svc
 
 {{/* The APIs that the controller follows, as JSON. */}}
 {{- define "mesh.apis" -}}
-{{- $hasIngress := include "mesh.isOn" (list . (.Values.ingress).enabled) -}}
+{{- $hasIngress := include "mesh.isOn" (.Values.ingress).enabled -}}
 {{- concat .Values.controller.apis (compact (list (and $hasIngress "ingress"))) | default list | toJson -}}
 {{- end }}
 
@@ -63,7 +79,7 @@ consul.hashicorp.com: consul meshes proxydefaults jwtproviders servicedefaults s
 
 {{/* "true" if new pods in node mode get the init container that waits for their rules. */}}
 {{- define "mesh.hasGuard" -}}
-{{- if has "node" .Values.modes }}{{ include "mesh.isOn" (list . .Values.node.guard) }}{{ end -}}
+{{- if has "node" .Values.modes }}{{ include "mesh.isOn" .Values.node.guard }}{{ end -}}
 {{- end }}
 
 {{/* The image and the security context of an unprivileged container. */}}
@@ -101,7 +117,7 @@ securityContext:
 {{- with include "mesh.givenCa" . -}}
 {name: MESH_CONTROLLER_CA, value: {{ quote . }}}
 {{- else -}}
-{{ include "mesh.recordVariable" (list "MESH_CONTROLLER_CA" "ca.crt") }}
+{name: MESH_CONTROLLER_CA, valueFrom: {configMapKeyRef: {name: mesh-installation, key: ca.crt}}}
 {{- end -}}
 {{- end }}
 
@@ -109,11 +125,6 @@ securityContext:
 {{- define "mesh.webhookClient" -}}
 {{- $client := dict "service" (dict "namespace" (first .).Release.Namespace "name" "mesh-controller" "path" (last .)) -}}
 {{- with include "mesh.givenCa" (first .) }}{{ $_ := set $client "caBundle" (b64enc .) }}{{ end -}}
-{{- if not (first .).Values.controller.existingTlsSecret }}
-  {{- /* A client-side upgrade would remove the bundle that an earlier chart has rendered. */}}
-  {{- $secret := include "mesh.renderedSecret" (list (first .) "mesh-controller") | fromJson }}
-  {{- with dig "data" "ca.crt" "" $secret }}{{ $_ := set $client "caBundle" . }}{{ end }}
-{{- end -}}
 {{ toJson $client }}
 {{- end }}
 

@@ -1,7 +1,7 @@
 {{/* The settings of agent/integrations/kubernetes/installation/node_test.py. They are empty if nothing needs a test. */}}
 {{- define "mesh.nodeTest" -}}
 {{- $isNode := has "node" .Values.modes -}}
-{{- if and (ne (toString .Values.testNodes) "false") (or $isNode (and (has "sidecar" .Values.modes) .Values.injection.transparentProxy)) -}}
+{{- if and (include "mesh.isOn" .Values.testNodes) (or $isNode (and (has "sidecar" .Values.modes) .Values.injection.transparentProxy)) -}}
 {{- $container := include "mesh.container" . | fromYaml -}}
 {{- $_ := set $container "resources" (include "mesh.agentResources" . | fromJson) -}}
 {{- $_ := set $container "volumeMounts" (list (dict "name" "run" "mountPath" "/run/mesh")) -}}

@@ -2,7 +2,6 @@
 {{- define "mesh.installation" -}}
 {{- $isCaGiven := include "mesh.givenCa" . | ne "" -}}
 {{ dict
-  "defaultsVersion" (.fileVersion | default .Values.defaultsVersion | default "")
   "generatesKeys" (and (not .Values.existingSecret) (gt (int .Values.server.replicas) 0))
   "generatesCertificate" (not .Values.controller.existingTlsSecret)
   "tlsSecret" (ternary "" (include "mesh.tlsSecret" .) $isCaGiven)

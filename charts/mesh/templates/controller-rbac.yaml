@@ -34,12 +34,9 @@ rules:
 - {apiGroups: [admissionregistration.k8s.io], resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations], verbs: [list, watch]}
 - {apiGroups: [apiregistration.k8s.io], resources: [apiservices], verbs: [list, watch]}
 - {apiGroups: [networking.k8s.io], resources: [networkpolicies], verbs: [list, watch]}
-{{- if include "mesh.isOnSince" (list . "0.8" .Values.canaryIntentions) }}
+# Flagger's Canaries, whose Services inherit intentions, and the zones of nodes
 - {apiGroups: [flagger.app], resources: [canaries], verbs: [list, watch]}
-{{- end }}
-{{- if include "mesh.isOn" (list . .Values.serviceRouting) }}
 - {apiGroups: [""], resources: [nodes], verbs: [list, watch]}
-{{- end }}
 {{- if include "mesh.deploysGateways" . }}
 # The objects that run each Gateway
 - {apiGroups: [""], resources: [serviceaccounts], verbs: [get, list, watch]}
@@ -85,14 +82,6 @@ kind: ClusterRole
 metadata: {name: mesh-gateways, labels: {{ $labels }}}
 rules:
 {{- include "mesh.secretRules" . }}
-{{- if not (or .Values.defaultsVersion .Values.controller.secretNamespaces) }}
----
-apiVersion: rbac.authorization.k8s.io/v1
-kind: ClusterRole   # the hook mesh-setup binds it if the installation has the defaults of 0.3
-metadata: {name: mesh-all-namespaces, labels: {{ $labels }}}
-rules:
-{{- include "mesh.secretRules" (dict "Values" .Values "fileVersion" "0.3") }}
-{{- end }}
 {{- range (include "mesh.installation" . | fromJson).caNamespaces }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
@@ -135,8 +124,8 @@ metadata: {name: mesh-controller, namespace: {{ .Release.Namespace }}, labels: {
 rules:
 - {apiGroups: [coordination.k8s.io], resources: [leases], verbs: [create]}
 - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [mesh-controller], verbs: [get, patch]}
-# The stored identities of workloads, the record of the installation, and the mesh-wide settings
-- {apiGroups: [""], resources: [configmaps], verbs: [get, list, watch, create, patch, delete]}
+# The record of the installation, and the mesh-wide settings
+- {apiGroups: [""], resources: [configmaps], verbs: [get, list, watch, create, patch]}
 # The generated Secrets
 {{- include "mesh.setupRules" . }}
 # A rotated gossip key

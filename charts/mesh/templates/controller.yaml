@@ -7,12 +7,10 @@ metadata:
   namespace: {{ .Release.Namespace }}
   labels: {{ $labels }}
 data:
-  {{- $files := list }}
-  {{- range include "mesh.defaultsVersions" . | splitList " " }}
-  {{- $files = include "mesh.controllerConfig" (dict "Values" $.Values "Release" $.Release "Chart" $.Chart "fileVersion" .) | append $files }}
-  controller-{{ . }}.yaml: |
-    {{- last $files | nindent 4 }}
-  {{- end }}
+  {{- $config := include "mesh.controllerConfig" . }}
+  config.yaml: |
+    {{- $config | nindent 4 }}
+  {{- include "mesh.previousControllerConfig" $config | nindent 2 }}
   {{- with include "mesh.givenCa" . }}
   ca.crt: {{ quote . }}
   {{- end }}
@@ -42,7 +40,7 @@ spec:
   selector: {matchLabels: {{ $selector }}}
   template:
     metadata:
-      {{- $annotations := dict "checksum/config" (join "" $files | sha256sum) "kubectl.kubernetes.io/default-container" "controller" }}
+      {{- $annotations := dict "checksum/config" (sha256sum $config) "kubectl.kubernetes.io/default-container" "controller" }}
       {{- $annotations = merge $annotations (include "mesh.evictable" "data" | fromJson) }}
       {{- include "mesh.podMetadata" (dict "root" . "values" .Values.controller "labels" $labels "annotations" $annotations) | nindent 6 }}
     spec:
@@ -90,15 +88,10 @@ spec:
       containers:
       - name: controller
         {{- include "mesh.container" . | nindent 8 }}
-        args: [k8s, controller, -config-file=/etc/mesh-controller/controller-$(DEFAULTS_VERSION).yaml, -log-level={{ .Values.logLevel }},
+        args: [k8s, controller, -config-file=/etc/mesh-controller/config.yaml, -log-level={{ .Values.logLevel }},
           -gossip-secret={{ include "mesh.secret" . }}]
         env:
         - {{ include "mesh.tokenVariable" . }}
-        {{- with .Values.defaultsVersion }}
-        - {name: DEFAULTS_VERSION, value: {{ quote . }}}
-        {{- else }}
-        - {{ include "mesh.recordVariable" (list "DEFAULTS_VERSION" "defaults-version") }}
-        {{- end }}
         {{- range .Values.controller.env }}
         - {{ toJson . }}
         {{- end }}

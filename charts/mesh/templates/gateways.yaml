@@ -1,8 +1,13 @@
-{{- if and .Values.gateways.className (has "gateway-api" .Values.controller.apis) (.Capabilities.APIVersions.Has "gateway.networking.k8s.io/v1/GatewayClass") (not (include "mesh.hasOthersGatewayClass" .)) }}
+{{- if and .Values.gateways.className (has "gateway-api" .Values.controller.apis) (.Capabilities.APIVersions.Has "gateway.networking.k8s.io/v1/GatewayClass") }}
+{{- /* Helm would not adopt a class of Mesh's that a person has created. `helm template` finds none. */}}
+{{- $found := lookup "gateway.networking.k8s.io/v1" "GatewayClass" "" .Values.gateways.className }}
+{{- $release := dig "metadata" "annotations" "meta.helm.sh/release-name" "" $found }}
+{{- if or (ne (dig "spec" "controllerName" "" $found) "mesh/gateway-controller") (eq $release .Release.Name) }}
 apiVersion: gateway.networking.k8s.io/v1
 kind: GatewayClass
 metadata: {name: {{ quote .Values.gateways.className }}, labels: {{ include "mesh.labels" (list . "controller") }}}
 spec: {controllerName: mesh/gateway-controller}
+{{- end }}
 {{- end }}
 {{- range $label, $gateway := include "mesh.istioGateways" . | fromJson }}
 {{- /* Istio's name and namespace, which entitle the pods to the Istio Gateways of all namespaces. */}}

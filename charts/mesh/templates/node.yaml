@@ -40,7 +40,7 @@ spec:
         - -exempt-namespace={{ . }}
         {{- end }}
         {{- if not (dig "cniPlugin" true .Values.node) }}
-        {{- if or (not .Values.node.guard) .Values.node.cniOwnConfig }}
+        {{- if or (not (include "mesh.hasGuard" .)) .Values.node.cniOwnConfig }}
         {{- fail "node.cniPlugin=false needs node.guard=true, or new pods would start unprotected, and node.cniOwnConfig=false" }}
         {{- end }}
         - -no-plugin
@@ -48,10 +48,7 @@ spec:
         {{- if .Values.node.cniOwnConfig }}
         - -own-config
         {{- end }}
-        {{- if not (or .Values.defaultsVersion (kindIs "bool" .Values.node.guard)) }}
-        - -guard=$(GUARD)
-        env: [{{ include "mesh.recordVariable" (list "GUARD" "guard") }}]
-        {{- else if include "mesh.hasGuard" . }}
+        {{- if include "mesh.hasGuard" . }}
         - -guard
         {{- end }}
         readinessProbe:   # its output appears in the pod's events

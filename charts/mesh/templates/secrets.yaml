@@ -24,24 +24,3 @@ kind: Secret
 metadata: {name: mesh-join, namespace: {{ .Release.Namespace }}, labels: {{ include "mesh.labels" (list . "controller") }}}
 data: {join-token: {{ b64enc .Values.joinToken }}, acl-token: {{ b64enc .Values.aclToken }}}
 {{- end }}
-{{- /* Helm 3 cannot roll back to a revision with an object that exists, but that the current revision lacks. */}}
-{{- $keys := dict }}
-{{- if not .Values.existingSecret }}{{ $_ := set $keys "mesh" (list "gossip-key" "acl-token") }}{{ end }}
-{{- if not .Values.controller.existingTlsSecret }}{{ $_ := set $keys "mesh-controller" (list "ca.crt" "tls.crt" "tls.key") }}{{ end }}
-{{- range $name, $fields := $keys }}
-{{- with $found := include "mesh.renderedSecret" (list $ $name) | fromJson }}
----
-apiVersion: v1
-kind: Secret
-metadata:
-  name: {{ $name }}
-  namespace: {{ $.Release.Namespace }}
-  labels: {{ toJson $found.metadata.labels }}
-  annotations: {{ set (pick $found.metadata.annotations "mesh/defaults-version") "helm.sh/resource-policy" "keep" | toJson }}
-type: {{ $found.type }}
-data:
-  {{- range $fields }}
-  {{ . }}: {{ get $found.data . | quote }}
-  {{- end }}
-{{- end }}
-{{- end }}

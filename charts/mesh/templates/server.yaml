@@ -22,7 +22,6 @@ spec:
 {{- $config := dict "server" true "bootstrap_expect" .Values.server.replicas "datacenter" .Values.datacenter }}
 {{- $_ := set $config "retry_join" (include "mesh.join" . | fromJsonArray) }}
 {{- $_ := set $config "default_intention_policy" .Values.server.defaultPolicy }}
-{{- $_ := set $config "connect" (dict "initial_protocol" "auto") }}
 {{- $_ := set $config "acl" (dict "enabled" true "default_policy" "deny") }}
 {{- $config = mergeOverwrite $config (include "mesh.metricsConfig" . | fromJson) .Values.server.config | toPrettyJson }}
 apiVersion: v1

@@ -5,8 +5,7 @@ A new installation also works without it, because the controller's pods create t
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- $metadata := dict "name" "mesh-setup" "namespace" .Release.Namespace "labels" (include "mesh.labels" (list . "setup") | fromJson) "annotations" $hook }}
 {{- $subjects := list (dict "kind" "ServiceAccount" "name" "mesh-setup" "namespace" .Release.Namespace) | toJson }}
-{{- $mayBindAll := not (or .Values.defaultsVersion .Values.controller.secretNamespaces) }}
-{{- $settings := dict "servers" (int .Values.server.replicas) "mayBindAll" $mayBindAll }}
+{{- $settings := dict "servers" (int .Values.server.replicas) }}
 {{- with include "mesh.nodeTest" . | fromYaml }}
   {{- $_ := set $settings "nodeTest" . }}
   {{- /* No node agent repeats the test of sidecar mode, so Helm must show whether it was skipped. */}}
@@ -58,11 +57,9 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata: {{ omit $metadata "namespace" | toJson }}
 rules:
-- {apiGroups: [rbac.authorization.k8s.io], resources: [clusterrolebindings], resourceNames: [mesh-all-namespaces, mesh-setup], verbs: [get, delete]}
-{{- if $mayBindAll }}
-- {apiGroups: [rbac.authorization.k8s.io], resources: [clusterrolebindings], verbs: [create]}
-- {apiGroups: [rbac.authorization.k8s.io], resources: [clusterroles], resourceNames: [mesh-all-namespaces], verbs: [bind]}
-{{- end }}
+- {apiGroups: [rbac.authorization.k8s.io], resources: [clusterrolebindings], resourceNames: [mesh-setup], verbs: [delete]}
+{{- /* The hook of PREVIOUS may have created this binding. */}}
+- {apiGroups: [rbac.authorization.k8s.io], resources: [clusterrolebindings], resourceNames: [mesh-all-namespaces], verbs: [delete]}
 {{- if (include "mesh.installation" . | fromJson).caNamespaces }}
 # The CA for the gateways. A Role would fail the hook if their namespace does not exist yet.
 - {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-installation], verbs: [create, patch]}

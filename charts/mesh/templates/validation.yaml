@@ -1,4 +1,4 @@
-{{- if and (include "mesh.apis" . | fromJsonArray) (include "mesh.isOn" (list . .Values.controller.rejectInvalid)) }}
+{{- if and (include "mesh.apis" . | fromJsonArray) (include "mesh.isOn" .Values.controller.rejectInvalid) }}
 {{- /* BackendTLSPolicies and ReferenceGrants name no controller, so they are left to their status. */}}
 {{- $rules := dict
   "gateway.networking.k8s.io" "gateway-api gatewayclasses gateways listenersets httproutes grpcroutes tcproutes tlsroutes" }}

@@ -8,7 +8,7 @@ from typing import Final, Literal
 import msgspec
 
 from mesh.errors import Refused
-from mesh.kubernetes.workload import WORKLOAD_BYTES_MAX, WithNodePorts, Workload
+from mesh.kubernetes.workload import WORKLOAD_BYTES_MAX, NodePort, Workload
 from mesh.model.internal_errors import InternalError
 
 ENROLL_S: Final = 20.0  # the agent responds after this time, even if the enrollment is still in progress
@@ -50,10 +50,11 @@ class Enrolled(msgspec.Struct, frozen=True, tag=True):
     is_in_progress: bool = False
 
 
-class Workloads(WithNodePorts, frozen=True, tag=True):
+class Workloads(msgspec.Struct, frozen=True, tag=True):
     """All pods of the node that are in the mesh, and the node's ports that lead to pods."""
 
     workloads: tuple[Workload, ...]
+    node_ports: tuple[NodePort, ...] = ()
 
 
 class Problem(msgspec.Struct, frozen=True, tag=True):

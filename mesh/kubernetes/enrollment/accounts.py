@@ -1,18 +1,24 @@
 """The identity of a pod by its service account, and the intentions that decide about its ports.
 
-Both follow from the present objects alone, so the same manifests give the same decisions in any order. Installations
-from before 0.5 use the module `identity` until they turn on `account_identity`.
+Both follow from the present objects alone, so the same manifests give the same decisions in any order.
 """
 
 from collections.abc import Sequence
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
-from mesh.kubernetes.enrollment.identity import PortAccess, listing_services
-from mesh.kubernetes.enrollment.names import account_service_name, is_reserved_name
+from mesh.kubernetes.enrollment.names import LABEL_CHARACTERS_MAX, digest, is_reserved_name
 from mesh.kubernetes.workload import WorkloadService
 from mesh.model.ports import PORTS_MAX
 from mesh.names import is_service_label, qualified_name
+
+
+class PortAccess(NamedTuple):
+    """The fields of a `Workload` that determine whose intentions decide about each port."""
+
+    kept_ports: dict[int, tuple[str, ...]]
+    services: tuple[WorkloadService, ...]
 
 
 def account_identity(account: str, namespace: str) -> str:
@@ -20,7 +26,18 @@ def account_identity(account: str, namespace: str) -> str:
     name = qualified_name(account, namespace)
     if is_service_label(account) and not is_reserved_name(name):
         return name
-    return account_service_name(account, namespace, is_taken=False)
+    if "." in account or len(account) > LABEL_CHARACTERS_MAX:
+        return f"{account[:40].replace('.', '-')}-{digest(account)[:16]}_sa_{namespace}"
+    return f"{account}_{namespace}"
+
+
+def listing_services(services: Sequence[WorkloadService]) -> dict[int, list[str]]:
+    """Return the services that list each port. A headless one is first, because its DNS names lead to the pod."""
+    found: dict[int, list[str]] = {}
+    for service in sorted(services, key=lambda one: bool(one.cluster_ips)):
+        for port in dict.fromkeys(one.target_port for one in service.ports):
+            found.setdefault(port, []).append(service.name)
+    return found
 
 
 def account_port_access(services: Sequence[WorkloadService]) -> PortAccess:
@@ -39,4 +56,4 @@ def account_port_access(services: Sequence[WorkloadService]) -> PortAccess:
         replace(s, ports=tuple(replace(p, intentions=intentions.get((s.name, p.target_port), ())) for p in s.ports))
         for s in by_name
     )
-    return PortAccess({}, {port: shared[port] for port in direct}, tuple(with_intentions))
+    return PortAccess({port: shared[port] for port in direct}, tuple(with_intentions))

@@ -1,7 +1,7 @@
 """The Services that Flagger generates for a Canary, which inherit the access rules of the Canary's original Service.
 
 Only an owner reference with the Canary's UID relates them, within one namespace. Nothing is copied: each of their ports
-lists the original among the services whose intentions decide, which agents of earlier releases understand too.
+lists the original among the services whose intentions decide.
 The name must also fit, because Flagger leaves its former Services behind when a Canary gets another original.
 """
 
@@ -17,10 +17,6 @@ from mesh.kubernetes.workload import WorkloadPort, WorkloadService
 from mesh.names import is_service_label, qualified_name
 
 CANARY: Final = CustomKind("Canary", "istio", "flagger.app", ("v1beta1",))
-_OPT_IN: Final = (
-    "The Services of a Canary do not inherit the intentions of its original Service. Write intentions for each, or set "
-    "the chart's value canaryIntentions to true."
-)
 _UNKNOWN: Final = "The Service is not in the mesh, because its Canary is missing or now names another Service."
 _UNOWNED: Final = "The Service inherits no intentions, because no Canary owns it. Delete it, and Flagger recreates it."
 
@@ -43,12 +39,12 @@ def canary_of(service: Service) -> CanaryId | None:
 
 
 class Inheritance:
-    """The originals of the Services that select one pod. `canaries` has each Canary's, or is None if none inherits.
+    """The originals of the Services that select one pod. `canaries` has each Canary's.
 
     `services` lacks those with an unknown original, whose denies they could not enforce.
     """
 
-    def __init__(self, selecting: list[Service], canaries: Mapping[CanaryId, str] | None) -> None:
+    def __init__(self, selecting: list[Service], canaries: Mapping[CanaryId, str]) -> None:
         self.services: list[Service] = []
         self._originals: dict[str, str] = {}
         self._problems: list[Problem] = []
@@ -58,8 +54,6 @@ class Inheritance:
             own, original = qualified_name(name, namespace), qualified_name(stem, namespace)
             if role not in ("primary", "canary"):
                 pass
-            elif canaries is None:
-                self._problems += [Problem("IntentionsNotInherited", _OPT_IN, name)] if canary else []
             elif canary is None:
                 if original in canaries.values():
                     self._problems.append(Problem("IntentionsNotInherited", _UNOWNED, name))

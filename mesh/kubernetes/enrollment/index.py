@@ -9,7 +9,6 @@ from msgspec.structs import replace
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.enrollment.canaries import CanaryId, Inheritance, original_of
 from mesh.kubernetes.enrollment.departures import LEAVING_S, UNREPLACED_S, Departure, with_departures
-from mesh.kubernetes.enrollment.identity import Naming, Record
 from mesh.kubernetes.enrollment.node_ports import NodePorts, service_node_ports
 from mesh.kubernetes.enrollment.placement import Placement, place, service_account
 from mesh.kubernetes.kinds import Key
@@ -19,7 +18,7 @@ from mesh.kubernetes.outsiders.open_ports import with_open_ports
 from mesh.kubernetes.resources.kinds import Resource
 from mesh.kubernetes.service_routing import node_locality, pod_locality
 from mesh.model.internal_errors import Isolation, no_isolation
-from mesh.names import qualified_name, short_name
+from mesh.names import short_name
 
 GroupT = TypeVar("GroupT", bound=Hashable)
 ItemT = TypeVar("ItemT", bound=Hashable)
@@ -59,7 +58,6 @@ class WorkloadIndex:
     def __init__(self, config: ControllerConfig, isolating: Callable[[Key], Isolation] = no_isolation) -> None:
         self._isolating = isolating
         self.placements: dict[Key, Placement] = {}
-        self.records: dict[str, Record] = {}  # the stored identities, by `record_name`
         self._config = config
         self._namespaces: dict[str, Object] = {}
         self._localities: dict[str, str] = {}  # by node
@@ -90,28 +88,17 @@ class WorkloadIndex:
             self._node_ports[node] = NodePorts(self.on_node(node), self._config.cluster_name, self._service_ports)
         return self._node_ports[node]
 
-    def record_names(self) -> set[str]:
-        """Return the names of the records that the pods have or need."""
-        return {one.naming.workload.record_name for one in self.placements.values() if one.naming}
-
-    def pods_of(self, record: str) -> list[tuple[Pod, Naming]]:
-        """Return the pods of the workload whose record has this name."""
-        placements = (self.placements[key] for key in sorted(self._pods["record", record]))
-        return [(one.pod, one.naming) for one in placements if one.naming]
-
     def place(self, pod: Pod, namespace: Object | None = None) -> Placement:
         """Return the placement of any pod without storing it. `namespace` replaces the stored one."""
         name, selecting = pod.metadata.namespace, self._selecting(pod)
         departures = self._departures_of(pod, selecting).values()
         selecting += (departure.service for departure in departures)
-        inheritance = Inheritance(selecting, self._canaries if self._config.canary_intentions else None)
+        inheritance = Inheritance(selecting, self._canaries)
         placement = place(
             pod,
             namespace or self._namespaces.get(name) or Object(metadata=Metadata(name=name)),
             inheritance.services,
             self._config,
-            is_account_taken=Key(name, service_account(pod)) in self._services,
-            records=self.records,
             is_service=lambda service: Key(name, short_name(service, name)) in self._services,
             locality=pod_locality(pod.metadata.labels, self._localities.get(pod.spec.node_name, "")),
         )
@@ -197,14 +184,6 @@ class WorkloadIndex:
         changed = (key for key in sorted({*before, *calls}) if before.get(key) != calls.get(key))
         return [change for key in changed for change in self.set_service(key, self._services.get(key))]
 
-    def set_record(self, name: str, record: Record | None) -> list[Change]:
-        """Store the record of a workload's identity, or remove it."""
-        before = self.records.pop(name, None)
-        if record is not None:
-            self.records[name] = record
-        same = {pod for pod, one in record.pods.items() if before.pods.get(pod) == one} if record and before else ()
-        return self._place_again(key for key in self._pods["record", name] if key.name not in same)
-
     def set_namespace(self, name: str, namespace: Object | None) -> list[Change]:
         """Store a namespace, or remove it."""
         self._namespaces.pop(name, None)
@@ -244,7 +223,7 @@ class WorkloadIndex:
             self._services[key] = service
         concerned: set[Key] = set()
         if (before is None) != (service is None):
-            concerned = self._pods["account", *key] | self._pods["identity", qualified_name(key.name, key.namespace)]
+            concerned = set(self._pods["account", *key])
             concerned |= {pod for pod, departures in self._departures.items() if key in departures}
         for one, count in ((before, -1), (service, 1)):
             if one is not None and one.spec.selector:
@@ -280,9 +259,6 @@ class WorkloadIndex:
 
 def _groups_of(placement: Placement) -> Iterator[tuple[str, ...]]:
     pod, namespace = placement.pod, placement.pod.metadata.namespace
-    if placement.naming is not None:
-        yield "record", placement.naming.workload.record_name
-        yield "identity", placement.naming.identity.name
     yield "namespace", namespace
     yield "node", pod.spec.node_name
     yield "account", namespace, service_account(pod)

@@ -8,7 +8,7 @@ from mesh.kubernetes.objects import Pod
 from mesh.model.reserved import is_server_service
 
 _SIDECAR_SUFFIX: Final = "-sidecar-proxy"
-_LABEL_CHARACTERS_MAX: Final = 63  # of a DNS label
+LABEL_CHARACTERS_MAX: Final = 63  # of a DNS label
 
 
 def digest(*parts: str) -> str:
@@ -21,20 +21,10 @@ def is_reserved_name(service: str) -> bool:
     return is_server_service(service) or service.endswith(_SIDECAR_SUFFIX)
 
 
-def account_service_name(account: str, namespace: str, *, is_taken: bool) -> str:
-    """Return the service name of a pod that no Service selects. `is_taken` is true if a Service is named `account`.
-
-    The name is never that of a Service. It has the namespace even in `default`, whose plain names VMs use too.
-    """
-    if "." in account or len(account) > _LABEL_CHARACTERS_MAX:
-        return f"{account[:40].replace('.', '-')}-{digest(account)[:16]}_sa_{namespace}"
-    return f"{account}_sa_{namespace}" if is_taken and namespace != "default" else f"{account}_{namespace}"
-
-
 def node_name(pod: Pod, cluster_name: str) -> str:
     """Return the node name of the agent in a pod. It depends on the pod's UID, which the pod's author cannot choose."""
     suffix = f"-{digest(pod.metadata.uid)[:12]}{node_name_suffix(cluster_name)}"
-    return pod.metadata.name[: _LABEL_CHARACTERS_MAX - len(suffix)].replace(".", "-") + suffix
+    return pod.metadata.name[: LABEL_CHARACTERS_MAX - len(suffix)].replace(".", "-") + suffix
 
 
 def is_pod_agent(name: str) -> bool:

@@ -1,7 +1,7 @@
-"""The workload of one pod, which follows from the pod, its namespace, its Services and any stored identity."""
+"""The workload of one pod, which follows from the pod, its namespace and its Services."""
 
 import re
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Sequence
 from typing import Final, NamedTuple
 
 import msgspec
@@ -10,18 +10,8 @@ from msgspec.structs import replace
 from mesh.errors import ConfigError
 from mesh.kubernetes.catalog import port_protocol
 from mesh.kubernetes.controller_config import ControllerConfig
-from mesh.kubernetes.enrollment.accounts import account_identity, account_port_access
-from mesh.kubernetes.enrollment.identity import (
-    Identity,
-    Naming,
-    PortAccess,
-    Record,
-    WorkloadKey,
-    port_access,
-    with_listed_ports,
-    workload_key,
-)
-from mesh.kubernetes.enrollment.names import account_service_name, is_reserved_name
+from mesh.kubernetes.enrollment.accounts import PortAccess, account_identity, account_port_access
+from mesh.kubernetes.enrollment.names import is_reserved_name
 from mesh.kubernetes.enrollment.ports import (
     containers,
     declared_ports,
@@ -37,7 +27,6 @@ from mesh.kubernetes.service_routing import ignored_settings, location_meta, rou
 from mesh.kubernetes.settings import (
     GATEWAY_LABEL,
     MODE_LABEL,
-    PREFIX,
     SIDECAR_CONTAINER,
     SIDECAR_UID,
     Mode,
@@ -85,7 +74,6 @@ class Placement(msgspec.Struct, frozen=True):
     workload: Workload | None = None
     rejection: str = ""
     problems: tuple[Problem, ...] = ()
-    naming: Naming | None = None  # of a workload whose identity is stored
     is_undecided: bool = False  # placing it has failed, so it may be in the mesh although it has no `mode`
 
 
@@ -105,16 +93,13 @@ def place(
     selecting: Sequence[Service],
     config: ControllerConfig,
     *,
-    is_account_taken: bool,
-    records: Mapping[str, Record] | None = None,
     is_service: Callable[[str], bool] = lambda _name: False,
     locality: str = "",
 ) -> Placement:
     """Return the placement of a pod.
 
-    `selecting` are the Services whose selectors match it. `is_account_taken` is true if the namespace has a Service
-    with the name of the pod's service account. `is_service` tests the same for a name in the catalog. `records` are the
-    stored identities, by name. `locality` is that of the pod's node.
+    `selecting` are the Services whose selectors match it. `is_service` tests whether a name in the catalog is
+    that of a Service in the pod's namespace. `locality` is that of the pod's node.
     """
     if pod.is_finished:
         return Placement(pod)
@@ -126,27 +111,18 @@ def place(
         return Placement(pod, problems=tuple(problems))
     if settings.mode == "node" and (text := _runtime_problem(pod)):
         return _rejected_placement(pod, settings, text, problems)
-    usable = _usable_services(selecting, problems, is_limited_by_name=config.account_identity)
+    usable = _usable_services(selecting, problems)
     name = pod.metadata.labels.get(GATEWAY_LABEL) if settings.mode == "sidecar" else None
-    gateway, naming, access, all_ports = None, None, PortAccess({}, {}, ()), False
+    gateway, access, all_ports = None, PortAccess({}, ()), False
     if name is None:
         if settings.mode == "sidecar" and (text := _sidecar_problem(pod, settings, config)):
             return _rejected_placement(pod, settings, text, problems)
-        if config.account_identity:
-            identity = _account_name(pod, settings, problems)
-        else:
-            key = workload_key(pod, namespace, service_account(pod), settings.service)
-            record = (records or {}).get(key.record_name)
-            naming = _naming(pod, key, record, usable, problems, is_account_taken=is_account_taken)
-            identity = naming.identity.name
+        identity = _account_name(pod, settings, problems)
         services = _services(pod, settings, usable, identity, problems)
         if all(_name(one) != identity for one in usable) and is_service(identity):
-            services[0] = replace(services[0], is_ready=False, is_former=True)  # so that older callers avoid the pod
+            services[0] = replace(services[0], is_ready=False, is_former=True)  # the Service must not count the pod
         all_ports = config.all_ports and settings.is_transparent  # other pods trust what connects over loopback
-        if naming is None:
-            access = account_port_access(services)
-        else:
-            naming, access = _with_ports(naming, services, settings, were_served=all_ports and naming.is_stored)
+        access = account_port_access(services)
         services = list(access.services)
     elif own := next((one for one in usable if one.metadata.name == name), None):
         try:
@@ -161,33 +137,29 @@ def place(
         return _rejected_placement(pod, settings, text, problems)
     if text := _services_problem(services):
         return _rejected_placement(pod, settings, text, problems)
-    problems += (
-        Problem("FieldIgnored", text, one.metadata.name) for one in usable for text in ignored_settings(one, config)
-    )
+    problems += (Problem("FieldIgnored", text, one.metadata.name) for one in usable for text in ignored_settings(one))
     workload = Workload(
         uid=pod.metadata.uid,
         namespace=pod.metadata.namespace,
         name=pod.metadata.name,
         service_account=service_account(pod),
-        services=_with_routing(services, usable, location_meta(pod.spec.node_name, locality, config), config),
+        services=_with_routing(services, usable, location_meta(pod.spec.node_name, locality, config)),
         labels=pod.metadata.labels,
         upstreams=settings.upstreams,
         exclusions=settings.exclusions,
         gateway=gateway,
         probe_ports=probe_ports(pod),
         is_transparent=settings.is_transparent,
-        port_owners=access.port_owners,
         kept_ports=access.kept_ports,
-        strict_ports=access.strict_ports,
         all_ports=all_ports,
         reserved_ports=_reserved_ports(settings, config.metrics_port) if all_ports else (),
-        bound_address=pod.status.pod_ip if config.bind_addresses and settings.mode == "sidecar" else None,
+        bound_address=pod.status.pod_ip if settings.mode == "sidecar" else None,
         preserves_source_ip=config.preserve_source_ip and settings.is_transparent,
     )
     if len(msgspec.json.encode(workload)) > WORKLOAD_BYTES_MAX:
         text = f"The pod's labels, settings and Service ports exceed {WORKLOAD_BYTES_MAX >> 10} KiB. Remove some."
         return _rejected_placement(pod, settings, text, problems)
-    return Placement(pod, settings.mode, workload, problems=tuple(problems), naming=naming)
+    return Placement(pod, settings.mode, workload, problems=tuple(problems))
 
 
 def _account_name(pod: Pod, settings: PodSettings, problems: list[Problem]) -> str:
@@ -198,15 +170,6 @@ def _account_name(pod: Pod, settings: PodSettings, problems: list[Problem]) -> s
         )
         problems.append(Problem("InvalidSettings", text))
     return account_identity(service_account(pod), pod.metadata.namespace)
-
-
-def _with_ports(
-    naming: Naming, services: Sequence[WorkloadService], settings: PodSettings, *, were_served: bool
-) -> tuple[Naming, PortAccess]:
-    """Add the ports of the pod's Services to its identity, and return who serves each port of that identity."""
-    identity = with_listed_ports(naming.identity, services, were_served=were_served)
-    unserved = {*_reserved_ports(settings), *settings.exclusions.inbound_ports, *(one.proxy_port for one in services)}
-    return naming._replace(identity=identity), port_access(identity, services, unserved)
 
 
 def _gateway(
@@ -221,7 +184,7 @@ def _gateway(
         return mesh_gateway(pod, service), MESH_GATEWAY_PORT
     pairs = ((port.port, target_port(port, pod)) for port in service.spec.ports if port.protocol == "TCP")
     port_map = tuple(pair for pair in pairs if pair[1] not in (0, pair[0]))
-    aliases = port_aliases(service, pod, selecting) if config.istio_conventions else {}
+    aliases = port_aliases(service, pod, selecting)
     gateway = WorkloadGateway(port_map=port_map, port_aliases=tuple(aliases.items()), topology=_topology(pod, problems))
     return gateway, proxy_port(_name(service), ())
 
@@ -288,12 +251,10 @@ def _age(service: Service) -> tuple[str, str]:
     return service.metadata.creation_timestamp or "", service.metadata.name
 
 
-def _usable_services(
-    selecting: Sequence[Service], problems: list[Problem], *, is_limited_by_name: bool
-) -> list[Service]:
+def _usable_services(selecting: Sequence[Service], problems: list[Problem]) -> list[Service]:
     """Return the Services that can be in the mesh. The oldest is first, so a new one takes no other's proxy port."""
     usable: list[Service] = []
-    for service in sorted(selecting, key=_name) if is_limited_by_name else sorted(selecting, key=_age):
+    for service in sorted(selecting, key=_name):
         if service.is_external_name:
             text = "The selector of an ExternalName Service has no effect, in the mesh as in Kubernetes."
         elif is_reserved_name(_name(service)):
@@ -356,10 +317,10 @@ def _ports(pod: Pod, service: Service, reserved: Sequence[int], problems: list[P
 
 
 def _with_routing(
-    services: Sequence[WorkloadService], usable: Sequence[Service], location: dict[str, str], config: ControllerConfig
+    services: Sequence[WorkloadService], usable: Sequence[Service], location: dict[str, str]
 ) -> tuple[WorkloadService, ...]:
     """Add the pod's location, and each Service's settings for kube-proxy."""
-    routing = {_name(one): routing_meta(one, config) for one in usable}
+    routing = {_name(one): routing_meta(one) for one in usable}
     return tuple(replace(one, meta=one.meta | location | routing.get(one.name, {})) for one in services)
 
 
@@ -373,53 +334,3 @@ def _collisions(pod: Pod, settings: PodSettings, reserved: Sequence[int], used: 
     if settings.mode == "sidecar" and settings.is_transparent and exposed:
         texts.append(f"Port {exposed[0]} accepts plaintext: the sidecar does not protect the ports {_PROXY_RANGE}.")
     return [Problem("PortConflict", text) for text in texts]
-
-
-def _naming(
-    pod: Pod,
-    key: WorkloadKey,
-    record: Record | None,
-    usable: Sequence[Service],
-    problems: list[Problem],
-    *,
-    is_account_taken: bool,
-) -> Naming:
-    """Return the pod's stored identity, or else the one from its Services. Its annotation precedes both."""
-    ambiguities: list[Problem] = []
-    chosen = _naming_service(pod, key.requested, usable, ambiguities)
-    by_services = chosen and qualified_name(chosen, key.namespace)
-    account = account_service_name(key.service_account, key.namespace, is_taken=is_account_taken)
-    selectors = {one.metadata.name: one.spec.selector or {} for one in usable}
-    stored = record.of(pod, by_services, selectors.get(chosen, {})) if record else None
-    identity = stored.identity if stored else Identity(by_services or account, is_account=not chosen)
-    selector = stored.selector if stored else {name: value for one in selectors.values() for name, value in one.items()}
-    if chosen and (chosen == key.requested or by_services == identity.name):
-        identity = Identity(by_services, identity.ports)
-        problems += ambiguities
-    elif chosen and identity.name not in map(_name, usable):
-        text = (
-            f"The calls of this Service's pods keep the identity {identity.name}, so intentions from {by_services} "
-            f"do not match them. To change that, annotate the pods with {PREFIX}identity={chosen}."
-        )
-        problems.append(Problem("IdentityKept", text, chosen))
-    is_kept = stored is not None and identity.name == qualified_name(key.requested, key.namespace)
-    if key.requested and key.requested != chosen and not is_kept:
-        text = f"The pod's calls cannot have the identity of the Service {key.requested}, which does not select it."
-        problems.append(Problem("InvalidSettings", text))
-    return Naming(key, identity, by_services, selector, is_stored=stored is not None)
-
-
-def _naming_service(pod: Pod, requested: str, usable: Sequence[Service], problems: list[Problem]) -> str:
-    """Return the Service that would name a new workload, or "" if there is none."""
-    names, labels = [one.metadata.name for one in usable], pod.metadata.labels
-    for name in (requested, labels.get("app"), labels.get("app.kubernetes.io/name"), service_account(pod)):
-        if name in names:
-            return name
-    candidates = [one.metadata.name for one in usable if not one.is_headless] or names
-    if len(candidates) > 1:
-        text = (
-            f"This Service and {', '.join(candidates[1:])} select the same pods, whose calls have the identity of this "
-            f"one because it is the oldest. To choose, annotate the pods with {PREFIX}identity."
-        )
-        problems.append(Problem("AmbiguousIdentity", text, candidates[0]))
-    return candidates[0] if candidates else ""

@@ -19,16 +19,13 @@ _PREFIX: Final = "Mesh: "
 _REST_BYTES: Final = 50
 
 
-class _RequestOptions(Part, frozen=True, kw_only=True):
-    dry_run: bool = False
-
-
-class Request(_RequestOptions, frozen=True):
+class Request(Part, frozen=True):
     """A request to admit `object`."""
 
     uid: str
     namespace: str
     object: Json
+    dry_run: bool = False
 
 
 class Review(Part, frozen=True):

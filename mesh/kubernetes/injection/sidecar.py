@@ -110,13 +110,11 @@ def sidecar_volumes() -> list[Json]:
 def redirect_container(config: ControllerConfig, exclusions: Exclusions) -> Json:
     """Return the init container that redirects the pod's connections to its sidecar."""
     excluded = msgspec.json.encode(exclusions).decode()
-    is_current_chart = config.installation or config.open_api_server_ports or config.api_server_sources
-    sources = [sources_flag(config.api_server_sources)] if is_current_chart else []
     return {
         "name": REDIRECT_CONTAINER,
         "image": config.image,
         "imagePullPolicy": config.image_pull_policy,
-        "args": ["k8s", "redirect", *sources, f"-exclusions={excluded}"],
+        "args": ["k8s", "redirect", sources_flag(config.api_server_sources), f"-exclusions={excluded}"],
         "terminationMessagePolicy": "FallbackToLogsOnError",
         "securityContext": {**_security_context(0), "capabilities": {"drop": ["ALL"], "add": ["NET_ADMIN"]}},
     }

@@ -10,13 +10,13 @@ from ipaddress import ip_address
 
 from mesh.errors import format_list
 from mesh.kubernetes.cni.messages import Problem
-from mesh.kubernetes.enrollment.identity import workload_key
 from mesh.kubernetes.enrollment.placement import Placement
 from mesh.kubernetes.enrollment.ports import containers
 from mesh.kubernetes.events import WarningEvent
 from mesh.kubernetes.kinds import POD, SERVICE, Key
-from mesh.kubernetes.objects import Object, Pod, Service
+from mesh.kubernetes.objects import Pod, Service
 from mesh.kubernetes.outsiders.rejections import REFUSAL
+from mesh.kubernetes.owners import topmost_owner
 from mesh.kubernetes.settings import MODE_LABEL, OPEN_PORTS, SIDECAR_CONTAINER
 from mesh.names import short_name
 from mesh.proxy.handshake_failures import REJECTED_PEERS_MAX
@@ -68,7 +68,7 @@ def _caller(address: str, pods: Collection[Pod]) -> str:
     """Return the workload at an address, or else the address, or "" if that is invalid."""
     for pod in pods:
         if address and pod.status.pod_ip == address and not (pod.spec.host_network or pod.is_finished):
-            key = workload_key(pod, Object(), "", "")
+            key = topmost_owner(pod)
             return f"{key.kind} {key.namespace}/{key.name}"
     with suppress(ValueError):
         return str(ip_address(address.partition("%")[0]))

@@ -42,7 +42,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
 
 
 def parse_check_id(check_id: str) -> tuple[str, list[ObjectRef]]:
-    """Return the code and the objects of a stored finding. Controllers before 0.9.0 store only a hash."""
+    """Return the code and the objects of a stored finding. A restored catalog may have IDs that are only a hash."""
     match check_id.split(":"):
         case [code, kind, namespace, name, _digest, *_later]:
             return code, [kubernetes_ref(kind, namespace, name)]

@@ -16,8 +16,7 @@ from mesh.kubernetes.workload import Workload, WorkloadService
 from mesh.proxy.handshake_failures import OUTSIDE_CAUSES, REJECTED_PEERS_MAX
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 
-# Only a controller before 0.9.0 shows the message.
-REJECTION: Final = Problem("OutsideCallersCutOff", "the proxy rejected callers outside the mesh. Add them to the mesh")
+REJECTION: Final = Problem("OutsideCallersCutOff", "")
 REFUSAL: Final = Problem("PortRefused", "")
 REFUSALS_MIN: Final = 3  # in one round without any success; an application that restarts also has successes
 

@@ -74,10 +74,8 @@ def findings_by_origin(
 
 
 def _causes(row: Analyzed) -> Iterator[str]:
-    """Yield the folded names of a row's resources and config entries. An agent before 0.9.0 has only the subject."""
-    yield from (fold(str(cause)) for cause in row.objects if cause.type in ("resource", "config-entry"))
-    if not row.objects:
-        yield fold(row.subject)
+    """Yield the folded names of a row's resources and config entries."""
+    return (fold(str(cause)) for cause in row.objects if cause.type in ("resource", "config-entry"))
 
 
 def _is_about_another(row: Analyzed, name: str) -> bool:

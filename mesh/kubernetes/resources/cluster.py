@@ -28,11 +28,8 @@ class Cluster(NamedTuple):
     services: Mapping[Key, Service] = {}
     shares_istio_ingress: bool = False  # see `GatewaysConfig`
     is_synced: Callable[[Service], bool] = lambda _service: True  # whether the catalog gets its unmeshed endpoints
-    service_routing: bool = False  # see `ControllerConfig`
     serves_ingress: bool = False
-    merges_intentions: bool = False  # otherwise the oldest ServiceIntentions of a destination applies
     shares_istio_egress: bool = False
-    istio_conventions: bool = False
 
     def of(self, kind: str) -> Mapping[Key, Resource]:
         """Return the objects of a kind."""

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterator
 from contextlib import suppress
 from typing import Final
 
-from mesh.filters.ext_authz.stored import spec_without_provider
+from mesh.filters.ext_authz.gateway_api import failing_without_providers
 from mesh.kubernetes.kinds import Json
 from mesh.kubernetes.resources.cluster import objects_at, values_at
 from mesh.model.intention import WILDCARD
@@ -39,7 +39,7 @@ def fallback_specs(kind: str, manifest: Json) -> Iterator[Json]:
     elif kind == "DestinationRule":
         yield from _destination_rule(spec)
     elif kind == "HTTPRoute" and any(one in ("Service", "ServiceEntry") for one in values_at(spec, "parentRefs.kind")):
-        yield from filter(None, (spec_without_provider(kind, spec),))  # its rules with ExternalAuth respond with 500
+        yield from filter(None, (failing_without_providers(spec),))  # its rules with ExternalAuth respond with 500
     elif kind == BACKEND_TLS_POLICY:  # calls fail while a policy has no usable CA
         unusable = {"group": "", "kind": "Rejected", "name": "rejected"}
         yield {

@@ -21,10 +21,9 @@ from mesh.kubernetes.settings import GATEWAY_LABEL
 from mesh.resources.document import Document
 from mesh.resources.istio.authorization import policy_of
 from mesh.resources.istio.binding import ISTIO_GATEWAY
-from mesh.resources.istio.gateway_accounts import ACCOUNT_SUFFIX, STANDARD_GATEWAYS, with_gateway_accounts
+from mesh.resources.istio.gateway_accounts import ACCOUNT_SUFFIX, STANDARD_GATEWAYS
 from mesh.resources.names import ROOT_NAMESPACE
 
-_OPT_IN = "set the chart's istioConventions=true"
 _POLICY_PORTS = ("rules.to.operation.ports", "rules.to.operation.notPorts")
 _FINDING_KINDS = {"AuthorizationPolicy": kinds.NEVER_MATCHES, "DestinationRule": kinds.NO_SECRET}
 
@@ -91,15 +90,10 @@ def _unmatched_selector(wanted: Wanted, pods: Sequence[Pod]) -> Iterator[str]:
 
 def _problems(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Iterator[str]:
     (kind, key), spec = wanted.origin, wanted.candidates[0].manifest.get("spec", {})
-    if kind == "AuthorizationPolicy" and not cluster.istio_conventions and _selector(wanted):
-        yield from _unmatched_target_ports(spec, _selected(wanted, pods), cluster)
     if kind == ISTIO_GATEWAY:
         yield from _unexposed_ports(spec, _selected(wanted, pods), cluster)
     elif kind == "VirtualService":
         yield from dict.fromkeys(unlisted_ports(spec, key.namespace, cluster))
-    elif kind == "AuthorizationPolicy" and with_gateway_accounts(spec, key.namespace, may_widen=True) != spec:
-        if any(pod.key.namespace == ROOT_NAMESPACE and service_account(pod) in STANDARD_GATEWAYS for pod in pods):
-            yield f"an account that ends in {ACCOUNT_SUFFIX} does not admit the chart's gateway; {_OPT_IN}"
     elif kind == "DestinationRule" and "workloadSelector" in spec:
         settings = (tls for path in CLIENT_TLS_PATHS for tls in objects_at(spec, path))
         secrets = {tls.get("credentialName") for tls in settings if tls.get("mode") == "MUTUAL"} - {None}
@@ -157,21 +151,11 @@ def _gateways(pods: Sequence[Pod], cluster: Cluster) -> Iterator[tuple[Pod, Serv
         yield pod, own, [other for other in near if other.spec.selector.items() <= pod.metadata.labels.items()]
 
 
-def _unmatched_target_ports(spec: Json, pods: Sequence[Pod], cluster: Cluster) -> Iterator[str]:
-    """Yield a sentence for each port of a policy that would match a gateway's calls only with Istio's conventions."""
-    named = {str(port) for path in _POLICY_PORTS for port in values_at(spec, path)}
-    for pod, own, selecting in _gateways(pods, cluster):
-        for alias, port in port_aliases(own, pod, selecting).items():
-            if str(alias) in named and str(port) not in named:
-                yield f"the port {alias} matches no call through the Service {own.key}; use {port}, or {_OPT_IN}"
-
-
 def _unexposed_ports(spec: Json, pods: Sequence[Pod], cluster: Cluster) -> Iterator[str]:
     """Yield a sentence for each port of a Gateway to which no Service of its pods leads."""
     for pod, own, selecting in _gateways(pods, cluster):
         exposed, aliases = {port.port for port in own.spec.ports}, port_aliases(own, pod, selecting)
         exposed.update(target_port(port, pod) for other in selecting for port in other.spec.ports)
         for port in dict.fromkeys(values_at(spec, "servers.port.number")):
-            if port not in exposed and not (cluster.istio_conventions and port in aliases):
-                fix = f"use {aliases[port]}, or {_OPT_IN}" if port in aliases else "add it there, or use another port"
-                yield f"the Service {own.key} does not lead to port {port}; {fix}"
+            if port not in exposed and port not in aliases:
+                yield f"the Service {own.key} does not lead to port {port}; add it there, or use another port"

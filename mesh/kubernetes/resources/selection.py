@@ -14,9 +14,8 @@ from mesh.kubernetes.resources.intentions import merged_intentions
 from mesh.kubernetes.resources.kinds import BUILT_IN, WATCHED, CustomKind, Resource
 from mesh.kubernetes.resources.tenancy import confine_to_namespace
 from mesh.kubernetes.resources.wanted import EntryKey, Rejection, Wanted, candidate, folded_key, resource_entry
-from mesh.kubernetes.service_routing import OPT_IN
 from mesh.model.internal_errors import Isolation, no_isolation
-from mesh.names import fold, is_service_wildcard
+from mesh.names import fold
 from mesh.resources.annotations import configures_mesh, is_misplaced
 from mesh.resources.consul_crds import config_entry_of
 from mesh.resources.gateway_api.gateway_schemas import NAMESPACE
@@ -62,7 +61,7 @@ def select(
     taken: dict[EntryKey, Origin] = {}
     settled = settled_kinds(cluster)
     for kind in (one for one in WATCHED.values() if one.name in settled):
-        if kind.name == "ServiceIntentions" and cluster.merges_intentions:
+        if kind.name == "ServiceIntentions":
             objects = [entry for resource in cluster.of(kind.name).values() if (entry := translate(kind, resource))]
             wanted += merged_intentions(_without_incomplete_merges(objects, cluster))
             continue
@@ -130,13 +129,6 @@ def _entry(origin: Origin, resource: Resource, cluster: Cluster) -> Wanted | Non
 def _resource(kind: CustomKind, resource: Resource, cluster: Cluster, own: GatewayObjects) -> Wanted | None:
     namespace, name = resource.key
     is_istio = kind.api == "istio"
-    # Earlier releases rejected such a rule, so a cluster may have one that nobody expects to take effect.
-    if (
-        kind.name == "DestinationRule"
-        and not cluster.service_routing
-        and is_service_wildcard(str(resource.spec.get("host")))
-    ):
-        raise ConfigError(f"spec.host: wildcards for mesh services are turned off; {OPT_IN}")
     spec = (
         confine_to_namespace(kind.name, namespace, resource.spec, cluster)
         if is_istio
@@ -144,8 +136,8 @@ def _resource(kind: CustomKind, resource: Resource, cluster: Cluster, own: Gatew
     )
     if spec is None:
         return None
-    if kind.name == "AuthorizationPolicy":  # here, so that the sidecars of earlier releases follow
-        spec = with_gateway_accounts(spec, namespace, may_widen=cluster.istio_conventions)
+    if kind.name == "AuthorizationPolicy":  # the agents add the second account only where it denies calls
+        spec = with_gateway_accounts(spec, namespace, may_widen=True)
     if kind.name == "VirtualService" and spec.get("hosts") == []:  # Flagger writes a delegate in this way
         spec = {field: value for field, value in spec.items() if field != "hosts"}
     metadata: Json = {"name": name, "namespace": namespace}

@@ -112,7 +112,7 @@ def instances_of(
     families = service.spec.ip_families[:1] if service.spec.selector else ("IPv4", "IPv6")
     parts = [part for part in slices if part.address_type in families]
     with_ready = {one.node_name for part in parts for one in part.endpoints or () if one.conditions.is_usable()}
-    routing = routing_meta(service, config)
+    routing = routing_meta(service)
     is_local = LOCAL in routing.get(ROUTING_KEY, "").split(",")
     for part in parts:
         ports = _ports(service, part)

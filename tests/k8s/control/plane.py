@@ -104,7 +104,7 @@ def control_plane(folder, **settings):
 def install_permissions(*flags):
     """Create Mesh's namespace, and the controller's service account with the chart's roles. `flags` are Helm's."""
     apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": SYSTEM}})
-    flags = ("--set-string=defaultsVersion=0.3", *flags)  # which let it read all Secrets
+    flags = ("--set=controller.secretNamespaces={*}", *flags)
     roles = run(
         "helm", "template", CHART, f"--namespace={SYSTEM}", "--show-only=templates/controller-rbac.yaml", *flags
     )

@@ -48,7 +48,7 @@ def stack():
 @pytest.fixture
 def mesh(plane, stack):
     """A gateway on the ports 80 and 443, which are free in the cluster's network namespace."""
-    install_permissions("--set=ingress.enabled=true")
+    install_permissions()
     stack.callback(install_permissions)
     stack.enter_context(plane.controller(apis=["gateway-api", "istio", "consul", "ingress"]))
     running = stack.enter_context(closing(GatewayMesh(plane.agent)))

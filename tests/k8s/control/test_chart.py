@@ -11,23 +11,21 @@ import yaml
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.gateways.rendering import DEPLOYMENT, DISRUPTION_BUDGET, render_objects
 from mesh.kubernetes.injection.sidecar import sidecar_container
-from mesh.kubernetes.installation import NEWEST
 from mesh.kubernetes.objects import Metadata
 from mesh.kubernetes.resources.apply_analysis import WAIT_S, WEBHOOK_NAME
 from mesh.traffic.fields import Table
-from tests.k8s.long.released_image import DEFAULTS_VERSIONS, RELEASES
 from tests.k8s.support import CHART, ROOT, apply, eventually, kubectl, run
-from tests.tools.record_release import checkout
+from tests.tools.record_release import RELEASES, checkout
 
 NAMESPACE = "chart"
 NAMESPACES = (NAMESPACE, "istio-system")
 HOOKS = ("mesh-setup", "mesh-uninstall")
-NEW_DEFAULTS = {"allPorts", "preserveSourceIP", "serviceRouting", "bindAddresses"}
-OUTSIDE_SERVERS = {"server": {"replicas": 0}, "existingSecret": "own", "join": ["10.0.0.1"]}
+CHOICES = {"allPorts", "preserveSourceIP", "openApiServerPorts"}
+ALWAYS_ON = ("accountIdentity", "canaryIntentions", "controller.bindAddresses", "istioConventions", "serviceRouting")
 
 
-def template(*arguments):
-    return run("helm", "template", CHART, f"--namespace={NAMESPACE}", *arguments, fails=True)
+def template(*arguments, given=None):
+    return run("helm", "template", CHART, f"--namespace={NAMESPACE}", *arguments, given=given, fails=True)
 
 
 def rendered(values, chart=CHART, flags=()):
@@ -37,10 +35,8 @@ def rendered(values, chart=CHART, flags=()):
     return {(one["kind"], one["metadata"]["name"]): one for one in objects if one}
 
 
-def controller_settings(objects, version=""):
-    """Return the controller's file for the defaults of a release, by default the newest that is rendered."""
-    data = objects["ConfigMap", "mesh-controller"]["data"]
-    return yaml.safe_load(data[f"controller-{version}.yaml" if version else max(data)])
+def controller_settings(objects):
+    return yaml.safe_load(objects["ConfigMap", "mesh-controller"]["data"]["config.yaml"])
 
 
 def with_gateway(objects):
@@ -136,71 +132,54 @@ def test_every_pod_gets_the_settings_of_its_component():
         }
 
 
-@pytest.mark.parametrize(
-    ("version", "commit"),
-    [
-        ("0.4", "2151a103"),
-        ("0.5", "cc2c5015"),
-        *((DEFAULTS_VERSIONS[release], commit) for release, commit in RELEASES.items()),
-    ],
-)
-def test_the_values_of_a_release_give_the_same_pods_and_keep_its_settings_and_immutable_fields(
-    tmp_path, version, commit
-):
-    """`helm upgrade --reuse-values` renders the new templates with the old chart's defaults."""
+@pytest.mark.parametrize("commit", RELEASES[2:])  # those with a chart
+def test_reused_values_give_a_new_installations_objects_and_keep_the_immutable_fields(tmp_path, commit):
+    """`helm upgrade --reuse-values` keeps the defaults of the chart that was installed first."""
     released = checkout(commit) / "charts/mesh"
     mixed = shutil.copytree(CHART, tmp_path / "mesh")
     shutil.copy(released / "values.yaml", mixed)
-    own_ca = {"controller": {"existingTlsSecret": "own", "ca": "CA"}}
-    old = rendered(own_ca | ({} if version == "0.3" else {"defaultsVersion": version}), released)
-    reused, new = (rendered(own_ca, chart) for chart in (mixed, CHART))
-    assert pods(reused) == pods(new)
-    settings = controller_settings(new, version)
-    if version in ("0.3", "0.4"):
-        del settings["installation"], old["Secret", "mesh"]
-    assert settings.pop("admitsInvalid", False) == (("ValidatingWebhookConfiguration", "mesh-validator") not in old)
-    assert settings == controller_settings(old)
-    for key, one in old.items():
+    values = {"controller": {"existingTlsSecret": "own", "ca": "CA"}, "istioEgressGateway": {"enabled": True}}
+    reused, new = (rendered(values, chart) for chart in (mixed, CHART))
+    assert reused == new
+    for key, old in rendered({}, released).items():
         for field in ("selector", "serviceName", "podManagementPolicy", "volumeClaimTemplates", "clusterIP"):
-            assert new[key].get("spec", {}).get(field) == one.get("spec", {}).get(field)
+            assert new.get(key, {}).get("spec", {}).get(field) == old.get("spec", {}).get(field)
 
 
-def features(objects):
-    """Return which of the settings that are on only in new installations reach the controller."""
-    found = controller_settings(objects).keys() & NEW_DEFAULTS
-    rules = objects["ClusterRole", "mesh-controller"]["rules"]
-    assert "serviceRouting" not in found or any("nodes" in rule["resources"] for rule in rules)
-    return found
+def test_the_previous_release_finds_the_settings_of_its_own_new_installations():
+    new, old = (
+        rendered({}, chart)["ConfigMap", "mesh-controller"]["data"]
+        for chart in (CHART, checkout(RELEASES[-1]) / "charts/mesh")
+    )
+    name = f"controller-{new['defaults-version']}.yaml"
+    assert yaml.safe_load(new[name]) == yaml.safe_load(old[name])
 
 
-@pytest.mark.parametrize(
-    ("values", "expected"),
-    [
-        ({}, NEW_DEFAULTS),
-        ({"defaultsVersion": "0.3"}, set()),
-        ({"defaultsVersion": "0.3", "allPorts": True}, {"allPorts"}),
-        ({"defaultsVersion": "0.4"}, NEW_DEFAULTS),
-        ({"defaultsVersion": "0.4", "allPorts": False}, NEW_DEFAULTS - {"allPorts"}),
-        ({"defaultsVersion": "0.4", **OUTSIDE_SERVERS}, NEW_DEFAULTS - {"bindAddresses"}),
-        ({"controller": {"bindAddresses": True}, **OUTSIDE_SERVERS}, NEW_DEFAULTS),
-    ],
-)
-def test_the_values_override_the_defaults(values, expected):
-    assert features(rendered(values)) == expected
+@pytest.mark.parametrize("name", sorted(CHOICES))
+@pytest.mark.parametrize("value", [True, None, False])
+def test_a_choice_is_on_unless_it_is_false(name, value):
+    assert CHOICES - controller_settings(rendered({name: value})).keys() == ({name} if value is False else set())
 
 
-@pytest.mark.parametrize("version", ["0.3", "0.4", "0.5"])
-def test_only_an_installation_made_by_0_5_opens_the_api_servers_ports(version):
-    found = controller_settings(rendered({"defaultsVersion": version, "apiServerSources": ["10.0.0.0/28"]}))
-    assert (found.get("openApiServerPorts", False), found["apiServerSources"]) == (version == "0.5", ["10.0.0.0/28"])
+def test_values_that_select_todays_behaviour_are_accepted():
+    assert template("--set-string=defaultsVersion=0.8", *(f"--set={name}=true" for name in ALWAYS_ON)) == template()
 
 
-@pytest.mark.parametrize(
-    ("values", "is_on"),
-    [({}, True), ({"defaultsVersion": "0.4"}, False), ({"defaultsVersion": "0.4", "accountIdentity": True}, True)],
-)
-def test_only_new_installations_name_pods_by_their_accounts(values, is_on):
-    assert controller_settings(rendered(values)).get("accountIdentity", False) == is_on
+@pytest.mark.parametrize("value", [*(f"{name}=false" for name in ALWAYS_ON), "defaultsVersion=0.5"])
+def test_a_value_that_selects_deleted_behaviour_is_rejected_by_name_with_a_fix_that_works(value):
+    error = template("--values=-", given=nested(value))
+    assert f"{value} is no longer supported" in error
+    fix = re.search(r"pass --set (\S+?=(true)?)\.", error)[1]
+    assert template("--values=-", f"--set={fix}", given=nested(value)) == template()
+
+
+def nested(assignment):
+    """Return a values file with one key."""
+    path, _, text = assignment.partition("=")
+    value = False if text == "false" else text
+    for name in reversed(path.split(".")):
+        value = {name: value}
+    return json.dumps(value)
 
 
 def test_rendering_depends_on_the_values_alone():
@@ -208,8 +187,7 @@ def test_rendering_depends_on_the_values_alone():
     assert not any(kind == "Secret" for kind, _name in rendered({}))
     for path in (CHART / "templates").iterdir():
         found = set(re.findall(r"\b(lookup|rand[A-Z]\w+|uuidv4|gen[A-Z]\w+|now)\b", path.read_text()))
-        assert found == ({"lookup"} if path.name == "_existing.tpl" else set()), path
-    assert controller_settings(rendered({}))["installation"]["defaultsVersion"] == NEWEST
+        assert found == ({"lookup"} if path.name == "gateways.yaml" else set()), path
 
 
 def test_the_manuals_command_for_gitops_renders_the_definitions_and_the_gateway_class():
@@ -273,7 +251,7 @@ def test_openshift_needs_its_profile_and_that_needs_the_guard():
     flags = ("--api-versions=security.openshift.io/v1", f"--values={CHART}/profiles/openshift.yaml")
     assert "profiles/openshift.yaml" in template(flags[0])
     assert "system:openshift:scc:privileged" in template(*flags)
-    assert "needs node.guard=true" in template(*flags, "--set=node.guard=null")
+    assert "needs node.guard=true" in template(*flags, "--set=node.guard=false")
 
 
 def test_only_a_gateways_last_pod_obstructs_the_cluster_autoscaler():
@@ -444,12 +422,9 @@ def test_the_metrics_port_is_opened_in_every_component_and_keeps_other_settings(
     assert controller_settings(found)["metricsPort"] == 8506
 
 
-@pytest.mark.parametrize(
-    ("version", "listed", "expected"),
-    [("0.3", [], []), ("0.3", ["a"], [*NAMESPACES, "a"]), ("0.4", [], [*NAMESPACES]), ("0.4", ["*"], [])],
-)
-def test_the_controller_reads_all_secrets_only_after_an_upgrade_or_on_request(version, listed, expected):
-    objects = rendered({"defaultsVersion": version, "controller": {"secretNamespaces": listed}})
+@pytest.mark.parametrize(("listed", "expected"), [(["a"], [*NAMESPACES, "a"]), ([], [*NAMESPACES]), (["*"], [])])
+def test_the_controller_reads_all_secrets_only_on_request(listed, expected):
+    objects = rendered({"controller": {"secretNamespaces": listed}})
     assert controller_settings(objects).get("secretNamespaces", []) == expected
     rules = objects["ClusterRole", "mesh-controller"]["rules"]
     assert any("secrets" in rule["resources"] for rule in rules) == (not expected)
@@ -475,35 +450,25 @@ def test_the_controller_may_change_only_its_certificate_and_the_gossip_key():
     assert "-gossip-secret=own" in pods(objects)["mesh-controller"]["spec"]["containers"][0]["args"]
 
 
-@pytest.mark.parametrize(
-    ("version", "enabled", "is_on"), [("0.3", None, False), ("0.4", None, True), ("0.3", True, True)]
-)
-def test_ingress_is_on_in_new_installations_and_needs_no_other_api(version, enabled, is_on):
-    ingress = {"enabled": enabled, "adoptClasses": ["a", "b"], "serviceAnnotations": {"internal": "true"}}
+@pytest.mark.parametrize("is_on", [True, False])
+def test_ingress_needs_no_other_api(is_on):
+    ingress = {"enabled": is_on, "adoptClasses": ["a", "b"], "serviceAnnotations": {"internal": "true"}}
     ingress["sharedAuthUrls"] = ["http://login.auth.svc:4180/oauth2/auth"]
-    objects = rendered({"defaultsVersion": version, "ingress": ingress, "controller": {"apis": []}})
+    objects = rendered({"ingress": ingress, "controller": {"apis": []}})
     assert controller_settings(objects)["apis"] == ["ingress"] * is_on
     resources = {one for rule in objects["ClusterRole", "mesh-controller"]["rules"] for one in rule["resources"]}
     assert ({"ingresses/status", "deployments"} <= resources) == (("IngressClass", "mesh") in objects) == is_on
     validate(objects)
 
 
-def test_istios_conventions_and_egress_gateway_need_an_opt_in_also_with_the_values_of_0_7(tmp_path):
-    mixed = shutil.copytree(CHART, tmp_path / "mesh")
-    shutil.copy((released := checkout("cc2c5015") / "charts/mesh") / "values.yaml", mixed)
+@pytest.mark.parametrize("is_shared", [True, False])
+def test_istios_egress_gateway_is_optional_and_internal(is_shared):
     ingress, egress = ("Service", "istio-ingressgateway"), ("Service", "istio-egressgateway")
-    for chart in (CHART, mixed):
-        objects = rendered({}, chart)
-        assert objects[ingress]["spec"] == rendered({}, released)[ingress]["spec"]
-        assert egress not in objects
-        assert "istioConventions" in controller_settings(objects).keys() - controller_settings(objects, "0.5").keys()
-        for is_shared in (True, False):
-            values = {"enabled": True} | ({} if is_shared else {"allNamespaces": False})
-            objects = rendered({"istioConventions": True, "istioEgressGateway": values}, chart)
-            config = msgspec.convert(controller_settings(objects, "0.5"), ControllerConfig)
-            assert (config.istio_conventions, config.gateways.shares_istio_egress) == (True, is_shared)
-            assert [objects[key]["spec"]["type"] for key in (ingress, egress)] == ["LoadBalancer", "ClusterIP"]
-            assert [port["port"] for port in objects[egress]["spec"]["ports"]] == [80, 443]
+    assert egress not in rendered({})
+    objects = rendered({"istioEgressGateway": {"enabled": True} | ({} if is_shared else {"allNamespaces": False})})
+    assert msgspec.convert(controller_settings(objects), ControllerConfig).gateways.shares_istio_egress == is_shared
+    assert [objects[key]["spec"]["type"] for key in (ingress, egress)] == ["LoadBalancer", "ClusterIP"]
+    assert [port["port"] for port in objects[egress]["spec"]["ports"]] == [80, 443]
 
 
 def test_a_team_may_write_only_its_own_kinds_and_gets_no_role_by_default():

@@ -50,7 +50,7 @@ def writes():
 
 @contextmanager
 def webhooks(plane, controller):
-    flags = ("--set=controller.rejectInvalid=true", "--show-only=templates/validation.yaml")
+    flags = ("--show-only=templates/validation.yaml",)
     configuration = yaml.safe_load(run("helm", "template", CHART, *flags))
     ca, secret = base64.b64encode(controller.ca.read_bytes()).decode(), (plane.folder / "tls/tls.key").read_bytes()
     for webhook in configuration["webhooks"]:

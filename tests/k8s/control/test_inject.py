@@ -17,7 +17,8 @@ import yaml
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.objects import Metadata, Object, Pod
 from mesh.kubernetes.pod_settings import pod_settings
-from tests.k8s.support import CHART, PATIENCE_S, RESTRICTED, SYSTEM, apply, eventually, get, kubectl, run
+from tests.k8s.support import CHART, PATIENCE_S, RESTRICTED, ROOT, SYSTEM, apply, eventually, get, kubectl, run
+from tests.tools.record_release import RELEASES, checkout
 
 FOLLOWING = "injection.followLabelsOf={istio,consul}"
 GUARD = "node.guard=true"
@@ -54,10 +55,10 @@ def pod(metadata=(), **spec):
     }
 
 
-def rendered(*values):
+def rendered(*values, chart=CHART):
     """Return the chart's objects by kind and name."""
-    flags = (f"--namespace={SYSTEM}", "--set-string=defaultsVersion=0.3")
-    text = run("helm", "template", CHART, *flags, *(f"--set={value}" for value in values))
+    flags = (f"--namespace={SYSTEM}", "--set=node.guard=false")
+    text = run("helm", "template", chart, *flags, *(f"--set={value}" for value in values))
     return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(text) if one}
 
 
@@ -120,9 +121,7 @@ def controller(plane):
 )
 def test_without_the_webhook_exactly_the_selected_pods_are_rejected(create, controller, values):
     objects = rendered(*values)
-    config = msgspec.yaml.decode(
-        objects["ConfigMap", "mesh-controller"]["data"]["controller-0.3.yaml"], type=ControllerConfig
-    )
+    config = msgspec.yaml.decode(objects["ConfigMap", "mesh-controller"]["data"]["config.yaml"], type=ControllerConfig)
     with webhook(create, controller, objects, path="/broken"):
         for (name, labels), metadata in itertools.product(NAMESPACES.items(), METADATA):
             namespace = Object(metadata=Metadata(name=name, labels=labels))
@@ -215,12 +214,16 @@ class TestInjection:
             eventually(lambda: text in kubectl(*events))
             kubectl("delete", "deployment", "web", "--namespace=inject-limited")
 
-    def test_the_command_takes_its_settings_from_the_chart(self, create):
-        command = (sys.executable, "-m", "agent", "k8s", "inject", "-f", "-", "-mesh-namespace=inject-plain")
+    @pytest.mark.parametrize("previous", ["", "chart", "command"])
+    def test_the_command_takes_its_settings_from_the_chart(self, create, previous):
+        roots = {part: checkout(RELEASES[-1]) if part == previous else ROOT for part in ("chart", "command")}
+        program = ("env", f"--chdir={roots['command']}", sys.executable, "-m", "agent")
+        command = (*program, "k8s", "inject", "-f", "-", "-mesh-namespace=inject-plain")
+        kubectl("delete", "configmaps", "mesh-controller", "mesh-installation", "-n=inject-plain", "--ignore-not-found")
         assert "pass -image and -ca-file" in run(*command, given=json.dumps(pod()), fails=True)
-        settings = rendered("image.tag=7")["ConfigMap", "mesh-controller"]
+        settings = rendered("image.tag=7", chart=roots["chart"] / "charts/mesh")["ConfigMap", "mesh-controller"]
         apply({**settings, "metadata": {"name": "mesh-controller", "namespace": "inject-plain"}})
-        record = ("--from-literal=defaults-version=0.3", "--from-literal=ca.crt=CA")
+        record = ("--from-literal=ca.crt=CA", *["--from-literal=defaults-version=0.4"] * (previous == "chart"))
         kubectl("create", "configmap", "mesh-installation", "--namespace=inject-plain", *record)
         kubectl("apply", "--namespace=inject-sidecar", "--filename=-", given=run(*command, given=json.dumps(pod())))
         spec = get("pod", "a", "--namespace=inject-sidecar")["spec"]

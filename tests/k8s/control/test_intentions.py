@@ -6,7 +6,7 @@ import pytest
 
 from tests.k8s.control.custom_resources import CONSUL, conditions, create, define, owned, status_when
 from tests.k8s.pods.shop import account, idle_pod, service
-from tests.k8s.support import SYSTEM, apply, eventually, get, kubectl
+from tests.k8s.support import apply, eventually, kubectl
 
 
 def intentions(name, **sources):
@@ -27,7 +27,7 @@ def definitions():
 
 
 def test_a_vm_and_two_teams_grant_access_in_any_order(plane):
-    with plane.controller(accountIdentity=True):
+    with plane.controller():
         for seed in range(3):
             namespace = f"order-{seed}"
             create("", namespace)
@@ -52,7 +52,7 @@ def test_a_source_that_misses_its_pods_is_reported_until_they_have_their_own_acc
     namespace = "unmatched"
     apply({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": namespace, "labels": {"mesh/mode": "node"}}})
     apply(account("default"), account("web"), service("web"), intentions("api", web="deny"), namespace=namespace)
-    with plane.controller(accountIdentity=True):
+    with plane.controller():
         status_when("serviceintentions/api", namespace, lambda status: conditions(status) == {"Synced": True})
         apply(idle_pod("web", labels={"app": "web"}), namespace=namespace)
         status_when(
@@ -62,6 +62,6 @@ def test_a_source_that_misses_its_pods_is_reported_until_they_have_their_own_acc
         kubectl("delete", "pod", "web", f"--namespace={namespace}")
         apply(idle_pod("web", service_account="web", labels={"app": "web"}), namespace=namespace)
         status_when("serviceintentions/api", namespace, lambda status: conditions(status) == {"Synced": True})
-        assert not get("configmaps", "-n", SYSTEM, f"--selector=mesh/identity-of={namespace}")["items"]
+
         kubectl("delete", "serviceintentions", "--all", f"--namespace={namespace}")
         eventually(lambda: not owned(plane))

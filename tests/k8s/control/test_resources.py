@@ -122,9 +122,7 @@ def test_gateways_get_secrets_and_pods_only_in_listed_and_granted_namespaces(pla
         account = f"--as=system:serviceaccount:{SYSTEM}:mesh-controller"
         eventually(lambda: kubectl("auth", "can-i", "get", "secrets", account, fails=True).startswith("no"))
         budget = {"podDisruptionBudget": {"maxUnavailable": 1}}
-        with plane.controller(
-            secretNamespaces=["listed"], installation={"defaultsVersion": "0.5"}, gateways=budget
-        ) as controller:
+        with plane.controller(secretNamespaces=["listed"], gateways=budget) as controller:
             status_when("gtw/edge", "listed", lambda status: conditions(status["listeners"][1])["ResolvedRefs"] is True)
             eventually(lambda: get("poddisruptionbudgets", "-n", "listed")["items"])
             status = status_when("gtw/edge", "unlisted", lambda one: conditions(one)["Programmed"] == "NoResources")
@@ -304,7 +302,7 @@ def test_services_outside_the_mesh_are_registered_while_registry_only_is_in_use(
         return {".".join(name.split("/")[2].split(".")[:2]) for name in owned(plane) if name.endswith(".invalid")}
 
     define(ISTIO, "sidecars")
-    with plane.controller(istioConventions=True):
+    with plane.controller():
         create(istio("Sidecar", "default", {"outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}}), "registry")
         eventually(lambda: "kubernetes.default" in registered())
         create(SERVICE, "registry")

@@ -8,10 +8,8 @@ from concurrent.futures import ThreadPoolExecutor
 import pytest
 import yaml
 
-from mesh.kubernetes.installation import KEEP, NEWEST
 from tests.k8s.control.plane import service_account_kubeconfig
 from tests.k8s.support import CHART, apply, eventually, get, kubectl, run
-from tests.tools.record_release import checkout
 
 MISSING = {"priorityClassName": "missing"}  # keeps a controller of Kubernetes from creating pods
 
@@ -53,12 +51,7 @@ def installation(tmp_path):
     found = Installation(tmp_path)
     yield found
     kubectl("delete", "namespace", found.name, "--wait=false")
-    names = ("clusterrolebinding/mesh-all-namespaces", "validatingwebhookconfiguration/mesh-validator")
-    kubectl("delete", "--ignore-not-found", *names)
-
-
-def binds_all_namespaces():
-    return bool(kubectl("get", "clusterrolebinding", "mesh-all-namespaces", "--ignore-not-found"))
+    kubectl("delete", "--ignore-not-found", "validatingwebhookconfiguration/mesh-validator")
 
 
 def test_concurrent_replicas_create_each_secret_once(installation):
@@ -68,30 +61,7 @@ def test_concurrent_replicas_create_each_secret_once(installation):
     assert installation.hook() == ""
     assert installation.secrets() == before
     ca = base64.b64decode(before["mesh-controller"]["ca.crt"]).decode()
-    assert installation.record() == {"defaults-version": NEWEST, "guard": "true", "ca.crt": ca}
-    assert not binds_all_namespaces()
-
-
-@pytest.mark.parametrize(
-    ("commit", "values", "version"),
-    [
-        ("17cc1e85", (), "0.3"),
-        ("2151a103", ("defaultsVersion=0.3",), "0.3"),
-        ("2151a103", ("defaultsVersion=0.4",), "0.4"),
-        ("2151a103", ("defaultsVersion=0.4", "existingSecret=own"), "0.4"),
-    ],
-)
-def test_an_upgrade_keeps_the_secrets_and_the_defaults(installation, commit, values, version):
-    old = installation.rendered(*values, chart=checkout(commit) / "charts/mesh")
-    apply(*(one for (kind, _name), one in old.items() if kind in ("Secret", "ConfigMap")))
-    before, kept = installation.secrets(), values[1:]
-    assert installation.hook(*kept) == ""
-    assert installation.secrets() == before
-    assert all(installation.get("secret", name)["metadata"]["annotations"].items() >= KEEP.items() for name in before)
-    assert (installation.record()["defaults-version"], binds_all_namespaces()) == (version, version == "0.3")
-    for given in (("defaultsVersion=0.5",), ()):  # the value is stored
-        installation.hook(*kept, *given)
-        assert (installation.record()["defaults-version"], binds_all_namespaces()) == ("0.5", False)
+    assert installation.record()["ca.crt"] == ca
 
 
 def test_volumes_without_their_secret_get_no_new_one(installation):
@@ -154,7 +124,7 @@ def test_the_leader_renews_the_certificate_and_copies_its_ca(plane):
         *(f"--{flag}={plane.folder}/tls/tls.{end}" for flag, end in (("cert", "crt"), ("key", "key"))),
     )
     before = get("secret", "mesh-controller", "-n=mesh-system")["data"]  # it expires in 30 days
-    settings = {"defaultsVersion": "0.4", "generatesCertificate": True, "tlsSecret": "mesh-controller"}
+    settings = {"generatesCertificate": True, "tlsSecret": "mesh-controller"}
     with plane.controller(installation=settings):
         record = ("get", "configmap", "mesh-installation", "-n=mesh-system", r"--output=jsonpath={.data.ca\.crt}")
         ca = eventually(lambda: kubectl(*record, "--ignore-not-found"))

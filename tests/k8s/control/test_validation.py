@@ -44,7 +44,7 @@ def attempt(text, *flags):
 def webhook(controller):
     define([*CONSUL, *GATEWAY_API], "servicedefaults", "gatewayclasses", "gateways", "httproutes")
     create("", NAMESPACE)
-    flags = ("--set=controller.rejectInvalid=true", "--show-only=templates/validation.yaml")
+    flags = ("--show-only=templates/validation.yaml",)
     configuration = yaml.safe_load(run("helm", "template", CHART, *flags))
     ca = base64.b64encode(controller.ca.read_bytes()).decode()
     for webhook in configuration["webhooks"]:

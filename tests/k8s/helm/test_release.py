@@ -1,13 +1,11 @@
-"""Helm's upgrades and rollbacks of a release, beside objects that an earlier chart or a person has created."""
-
-import json
+"""Helm's upgrades of a release, beside objects that it does not render."""
 
 import pytest
 
 from tests.k8s.control.custom_resources import GATEWAY_API, define
 from tests.k8s.support import CHART, apply, get, kubectl, run
 from tests.support.gateways.gateway_api import resource
-from tests.tools.record_release import checkout
+from tests.tools.record_release import RELEASES, checkout
 
 NAMESPACE = "release"
 OWN = f"--namespace={NAMESPACE}"
@@ -30,23 +28,19 @@ def release():
     kubectl("delete", "secrets", "--all", OWN)
 
 
-def state():
-    webhooks = get("mutatingwebhookconfiguration", "mesh-injector")["webhooks"]
-    secrets = [one["data"] for one in get("secrets", "mesh", "mesh-controller", OWN)["items"]]
-    return secrets, {one["clientConfig"].get("caBundle") for one in webhooks}
+def secrets():
+    return [secret["data"] for secret in get("secrets", "mesh", "mesh-controller", OWN)["items"]]
 
 
-def test_the_secrets_and_the_ca_bundle_of_0_4_0_outlast_upgrades_a_rollback_and_the_uninstallation():
+def test_the_secrets_that_a_chart_once_rendered_outlast_the_upgrade_and_the_uninstallation():
     upgrade(checkout("2151a103") / "charts/mesh")
-    before = state()
-    kubectl("patch", "secret", "mesh", OWN, f"--patch={json.dumps({'stringData': {'rotated-gossip-key': 'new'}})}")
-    before[0][0]["rotated-gossip-key"] = "bmV3"
-    for step in (upgrade, upgrade, lambda: helm("rollback", "mesh", "1"), upgrade):
-        step()
-        assert state() == before
-    assert "bmV3" not in run("helm", "get", "manifest", "mesh", OWN)
+    upgrade(checkout(RELEASES[-1]) / "charts/mesh")
+    before = secrets()
+    upgrade()
+    assert secrets() == before
+    assert "kind: Secret" not in run("helm", "get", "manifest", "mesh", OWN)
     run("helm", "uninstall", "mesh", OWN, "--no-hooks")
-    assert [one["data"] for one in get("secrets", "mesh", "mesh-controller", OWN)["items"]] == before[0]
+    assert secrets() == before
 
 
 def test_a_gateway_class_that_exists_is_left_to_its_creator():

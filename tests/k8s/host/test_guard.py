@@ -3,7 +3,6 @@
 import http.server
 import ssl
 import subprocess
-import sys
 import threading
 from contextlib import closing, contextmanager
 
@@ -76,10 +75,6 @@ def responding(pod, pem, status, body):
 
 @pytest.mark.parametrize("first", ["rules", "proxy"])
 def test_the_guard_waits_for_both_the_rules_and_the_proxy(guard, pod, first):
-    def is_served_for_earlier_pods():
-        script = "from agent.integrations.kubernetes.cni.guard import is_served; print(is_served())"
-        return pod.run(sys.executable, "-c", script) == "True\n"
-
     steps = {
         "rules": lambda: pod.run("nft", "-f", "-", given=node_rules(pod.workload())),
         "proxy": lambda: pod.listen(15001),
@@ -87,10 +82,9 @@ def test_the_guard_waits_for_both_the_rules_and_the_proxy(guard, pod, first):
     steps.pop(first)()
     with running(guard, pod) as process:
         assert process.stderr.readline().startswith("Waiting for the node agent")
-        assert not is_served_for_earlier_pods()
+        assert process.poll() is None
         steps.popitem()[1]()
         assert process.wait(PATIENCE_S) == 0
-    assert is_served_for_earlier_pods()
 
 
 def test_the_guard_ends_when_the_controller_reports_that_the_pod_has_left_the_mesh(guard, pod, tmp_path):

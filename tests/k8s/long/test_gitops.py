@@ -75,8 +75,7 @@ def manifests():
     return sync()
 
 
-def test_a_new_installation_has_the_newest_defaults_and_passes_its_check():
-    assert get("configmap", "mesh-installation", OWN)["data"]["defaults-version"] == "0.8"
+def test_a_new_installation_passes_its_check():
     assert [one["name"] for one in started("first")["spec"]["initContainers"]] == ["mesh-guard"]
     check = ("exec", OWN, "deploy/mesh-controller", "--", "sh", "-c", "mesh check; echo status $?")
     print(eventually(lambda: kubectl(*check), lambda output: output.endswith("status 0\n")))

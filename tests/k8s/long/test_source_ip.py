@@ -1,4 +1,4 @@
-"""An existing installation turns on `preserveSourceIP` for its running pods."""
+"""An installation turns on `preserveSourceIP` for its running pods."""
 
 import json
 from contextlib import ExitStack

@@ -178,7 +178,7 @@ class TrafficTests:
         shop.kubectl("delete", "statefulset", "db", "--cascade=foreground")
 
     def test_a_pod_without_a_service_is_called_over_mtls_once_an_intention_allows_it(self, shop):
-        """The suite's installation is new, so it has `allPorts`."""
+        """The chart's default is `allPorts`."""
         spec = deployment("alone")["spec"]["template"]["spec"] | {"serviceAccountName": "executor"}
         apply(account("executor"), idle_pod("executor") | {"spec": spec}, namespace=shop.name)
         shop.wait_ready("executor")

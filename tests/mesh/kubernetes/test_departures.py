@@ -18,8 +18,8 @@ def colored(name, color="", **fields):
     return pod({"color": color or name}, name=name, **fields)
 
 
-def started(name="web", account_identity=True):
-    cluster = Cluster(web("blue", name), colored("blue"), colored("green"), account_identity=account_identity)
+def started(name="web"):
+    cluster = Cluster(web("blue", name), colored("blue"), colored("green"))
     cluster.index.handle_timer(0)
     return cluster
 
@@ -33,10 +33,9 @@ def members(cluster):
     }
 
 
-@pytest.mark.parametrize("account_identity", [True, False])
 @pytest.mark.parametrize("name", ["web", "runner"], ids=["its own name", "the account's name"])
-def test_a_replaced_pod_keeps_its_ports_until_the_deadline(name, account_identity):
-    cluster = started(name, account_identity)
+def test_a_replaced_pod_keeps_its_ports_until_the_deadline(name):
+    cluster = started(name)
     cluster.apply(web("green", name, target=9090))
     assert not cluster.index.handle_timer(LEAVING_S - 1)
     cluster.apply(colored("blue", metadata={"annotations": {"edited": "yes"}}))
@@ -85,7 +84,7 @@ def test_neither_a_new_pod_of_the_same_name_nor_a_deleted_service_lingers():
 
 @pytest.mark.parametrize("seed", range(20))
 def test_any_history_ends_in_the_placements_of_its_objects(seed):
-    rng, cluster, objects = random.Random(seed), Cluster(account_identity=True), {}
+    rng, cluster, objects = random.Random(seed), Cluster(), {}
     for now in range(60):
         cluster.index.handle_timer(now)
         kind, name, color = rng.choice(("pod", "service")), rng.choice(("a", "b", "runner")), rng.choice("xyz")
@@ -96,4 +95,4 @@ def test_any_history_ends_in_the_placements_of_its_objects(seed):
             objects[kind, name] = colored(name, color) if kind == "pod" else web(color, name)
             cluster.apply(objects[kind, name])
     cluster.index.handle_timer(60 + LEAVING_S)
-    assert cluster.index.placements == Cluster(*objects.values(), account_identity=True).index.placements
+    assert cluster.index.placements == Cluster(*objects.values()).index.placements

@@ -16,7 +16,7 @@ from mesh.kubernetes.objects import Metadata, Object
 from mesh.kubernetes.registration import instances_of
 from mesh.kubernetes.settings import SIDECAR_UID
 from mesh.kubernetes.workload import PROXY_PORTS, Enrollment, WorkloadGateway, WorkloadPort
-from mesh.names import is_certified_name, is_node_name
+from mesh.names import is_certified_name, is_node_name, qualified_name
 from mesh.proxy_settings import GatewayTopology, ProxySettings
 from tests.support.sidecars.kubernetes import namespace, pod, service
 
@@ -52,7 +52,7 @@ def test_ports_are_resolved_by_number_and_by_name():
         {"name": "c", "port": 82},
     )
     placement = placed(pod(app=declared), service("api", *ports))
-    (api,) = placement.workload.services
+    _account, api = placement.workload.services
     assert api.ports == (WorkloadPort("a", 80, 8080, "http2"), WorkloadPort("b", 81, 8080), WorkloadPort("c", 82, 82))
     assert (api.name, api.cluster_ips, placement.problems) == ("api_shop", ("10.96.0.9",), ())
 
@@ -68,7 +68,7 @@ def test_ports_are_resolved_by_number_and_by_name():
 )
 def test_a_port_that_cannot_be_served_is_reported_and_the_others_are(subject, port, problem):
     placement = placed(subject, service("api", {"port": 80}, port))
-    assert [one.port for one in placement.workload.services[0].ports] == [80]
+    assert [one.port for one in placement.workload.services[1].ports] == [80]
     assert reasons(placement) == [problem]
 
 
@@ -80,37 +80,12 @@ def test_a_container_port_that_collides_with_the_proxy_is_reported(services, por
     assert bool(placed(pod(app=app), *services).problems) == in_node_mode
 
 
-@pytest.mark.parametrize("field", [{"sessionAffinity": "ClientIP"}, {"internalTrafficPolicy": "Local"}])
-def test_a_setting_that_only_kube_proxy_follows_is_reported(field):
-    assert reasons(placed(pod(), service("api", **field))) == [("FieldIgnored", "api")]
-    assert reasons(placed(pod(), service("api", clusterIPs=["None"], **field))) == []
-
-
 def test_a_headless_service_has_no_cluster_ip_and_an_external_name_no_instances():
-    placement = placed(pod(), service("db", clusterIPs=["None"]), service("alias", type="ExternalName"))
+    placement = placed(
+        pod(serviceAccountName="db"), service("db", clusterIPs=["None"]), service("alias", type="ExternalName")
+    )
     assert [(one.name, one.cluster_ips) for one in placement.workload.services] == [("db_shop", ())]
     assert reasons(placement) == [("ServiceIgnored", "alias")]
-
-
-@pytest.mark.parametrize(
-    ("subject", "first", "problems"),
-    [
-        (pod({"tier": "a", "app": "b"}, metadata={"annotations": {"mesh/identity": "c"}}), "c", []),
-        (pod({"tier": "a", "app": "b"}, serviceAccountName="c"), "b", []),
-        (pod({"tier": "a", "app.kubernetes.io/name": "b"}), "b", []),
-        (pod(serviceAccountName="c"), "c", []),
-        (pod(), "old", [("AmbiguousIdentity", "old")]),
-        (
-            pod({"tier": "a", "app": "b"}, metadata={"annotations": {"mesh/identity": "x"}}),
-            "b",
-            [("InvalidSettings", "")],
-        ),
-    ],
-)
-def test_a_pod_with_several_services_gets_one_identity(subject, first, problems):
-    services = (service("b"), service("c"), service("old", age=1), service("oldest", age=2, clusterIPs=["None"]))
-    placement = placed(subject, *services, service("x", selector={"tier": "b"}))
-    assert (names(placement)[0], len(names(placement)), reasons(placement)) == (f"{first}_shop", 4, problems)
 
 
 def test_a_new_service_does_not_move_a_proxy_port():
@@ -124,7 +99,9 @@ def test_a_new_service_does_not_move_a_proxy_port():
 
 def test_a_proxy_port_avoids_the_ports_of_the_application():
     usual = proxy_port("api_shop", ())
-    assert placed(pod(), service("api", {"port": usual})).workload.services[0].proxy_port != usual
+    assert (
+        placed(pod(serviceAccountName="api"), service("api", {"port": usual})).workload.services[0].proxy_port != usual
+    )
     everything = {"ports": [{"containerPort": port} for port in PROXY_PORTS]}
     assert "no port" in placed(pod(app=everything), service("api")).rejection
 
@@ -144,13 +121,13 @@ def test_the_services_of_one_pod_are_limited():
 )
 def test_readiness_follows_the_pods_state(subject, readiness):
     placement = placed(subject, service("api"), service("peers", publishNotReadyAddresses=True))
-    assert [one.is_ready for one in placement.workload.services] == readiness
+    assert [one.is_ready for one in placement.workload.services[1:]] == readiness
 
 
 def test_a_pod_is_a_last_resort_while_it_terminates_and_is_still_ready():
     deleted = {"metadata": {"deletionTimestamp": "2001-01-01T00:00:00Z"}}
     pods = pod(), pod(**deleted), pod(**deleted, status={"phase": "Running"})
-    assert [placed(one, service("api")).workload.services[0].is_last_resort for one in pods] == [False, True, False]
+    assert [placed(one, service("api")).workload.services[1].is_last_resort for one in pods] == [False, True, False]
 
 
 def test_probe_ports_are_those_that_kubelet_calls_at_the_pod():
@@ -212,12 +189,6 @@ def test_a_service_with_a_reserved_name_gives_no_identity(name):
     assert (names(placement), reasons(placement)) == ([f"{name}_default"], [("ServiceIgnored", name)])
 
 
-def test_a_service_account_never_gives_the_name_of_a_service_or_a_vm():
-    assert names(placed(pod(serviceAccountName="db"))) == ["db_shop"]
-    assert names(placed(pod(serviceAccountName="db"), service("db", selector={}))) == ["db_sa_shop"]
-    assert names(placed(pod(serviceAccountName="db", within="default"))) == ["db_default"]
-
-
 def test_the_longest_names_in_kubernetes_are_valid_in_mesh():
     subject = pod(name="a." * 126 + "a", within="n" * 63, serviceAccountName="b." * 126 + "b")
     workload = placed(subject).workload
@@ -260,7 +231,10 @@ def test_only_a_gateway_may_use_secrets():
     gateway = placed(
         pod({"tier": "a", "mesh/gateway": "edge"}, **SIDECAR), edge, service("api"), config=ControllerConfig()
     )
-    assert (names(gateway), gateway.workload.gateway) == (["edge_shop"], WorkloadGateway(port_map=((80, 8080),)))
+    assert (names(gateway), gateway.workload.gateway) == (
+        ["edge_shop"],
+        WorkloadGateway(port_map=((80, 8080),), port_aliases=((8080, 80),)),
+    )
     rules = [line for line in grants.policy_of(gateway.workload, CONFIG).rules.splitlines() if "{" in line]
     assert rules == [
         'service "/ns/shop/sa/runner" {',
@@ -293,9 +267,9 @@ def test_the_index_equals_a_pass_over_all_objects_and_reports_each_change(seed):
         within = one.metadata.namespace
         same = [other for other in services.values() if other and other.metadata.namespace == within]
         selecting = [s for s in same if s.spec.selector and s.spec.selector.items() <= one.metadata.labels.items()]
-        is_taken = any(other.metadata.name == one.spec.service_account_name for other in same)
+        listed = {qualified_name(other.metadata.name, within) for other in same}
         owner = namespaces.get(within) or Object(metadata=Metadata(name=within))
-        return place(one, owner, selecting, CONFIG, is_account_taken=is_taken)
+        return place(one, owner, selecting, CONFIG, is_service=listed.__contains__)
 
     for _ in range(150):
         within, name, exists = rng.choice(("shop", "default")), rng.choice("klmn"), rng.random() < 0.8

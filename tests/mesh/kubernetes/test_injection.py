@@ -9,7 +9,7 @@ import pytest
 
 from mesh.errors import ConfigError
 from mesh.kubernetes.controller_config import ControllerConfig, InjectionConfig, NodeConfig
-from mesh.kubernetes.injection.pod import Injector
+from mesh.kubernetes.injection.pod import Injection, Injector
 from mesh.kubernetes.injection.probes import AppProbes
 from mesh.kubernetes.injection.sidecar import evictable_metadata, sidecar_container
 from mesh.kubernetes.objects import Metadata, Object, Pod
@@ -92,9 +92,7 @@ def test_the_sidecar_starts_before_the_applications_init_containers():
     injected = inject(pod(annotations, initContainers=[{"name": "migrate"}], volumes=[{"name": "own"}]))
     assert init_names(injected) == ["mesh-redirect", "mesh-sidecar", "migrate"]
     redirect, sidecar, _ = injected["spec"]["initContainers"]
-    assert redirect["args"] == ["k8s", "redirect", '-exclusions={"outbound_ports":[25]}']
-    opening = inject(pod(), configured(open_api_server_ports=True))["spec"]["initContainers"][0]
-    assert "-api-server-sources=" in opening["args"]
+    assert redirect["args"] == ["k8s", "redirect", "-api-server-sources=", '-exclusions={"outbound_ports":[25]}']
     assert (sidecar["restartPolicy"], sidecar["resources"]["limits"]) == ("Always", {"memory": "1Gi"})
     assert [volume["name"] for volume in injected["spec"]["volumes"]] == ["own", "mesh-data", "mesh-token"]
 
@@ -174,9 +172,10 @@ def test_gateways_and_pods_on_the_host_network_get_no_sidecar():
         "metadata": {"labels": {"mesh/gateway": "edge"}},
         "spec": {"containers": [sidecar_container(CONFIG, "")]},
     }
-    assert INJECTOR.inject(gateway, SHOP, "key") == (None, ())
-    spec, (warning,) = INJECTOR.inject(pod(hostNetwork=True), SHOP, "key")
-    assert spec is None
+    assert INJECTOR.inject(gateway, SHOP, "key") == Injection(None, ())
+    injection = INJECTOR.inject(pod(hostNetwork=True), SHOP, "key")
+    (warning,) = injection.warnings
+    assert injection.spec is None
     assert "hostNetwork" in warning
 
 

@@ -1,37 +1,18 @@
-"""The defaults, the keys and the certificate of an installation."""
+"""The keys and the certificate of an installation."""
 
 import pytest
 
 from mesh.ca.agents import new_key
 from mesh.ca.key_pairs import matching_key_pem, validities_s, validity_s
 from mesh.kubernetes.controller_certificate import ANNOUNCE_S, LIFETIME_S, REPLACE_S, renewed
-from mesh.kubernetes.installation import NEWEST, VERSION_ANNOTATION, first_version, used_volumes
+from mesh.kubernetes.installation import used_volumes
 from mesh.kubernetes.objects import Metadata, Object
 
 HOST, START_S, DAY_S = "mesh-controller.mesh-system.svc", 1.8e9, 86400.0
 
 
-def noted(version):
-    return Object(metadata=Metadata(annotations={VERSION_ANNOTATION: version}))
-
-
 def created(second):
     return Object(metadata=Metadata(name="data", creation_timestamp=f"2026-01-01T00:00:0{second}Z"))
-
-
-@pytest.mark.parametrize(
-    ("settings", "keys", "has_run", "expected"),
-    [
-        (None, None, False, NEWEST),
-        (Object(), None, False, NEWEST),  # without hooks, the ConfigMap is there first
-        (Object(), None, True, "0.3"),
-        (None, Object(), False, "0.3"),
-        (noted("0.4"), noted("0.3"), True, "0.4"),
-        (Object(), noted("0.4"), True, "0.4"),
-    ],
-)
-def test_only_an_installation_without_a_past_gets_the_newest_defaults(settings, keys, has_run, expected):
-    assert first_version(settings, keys, has_run=has_run) == expected
 
 
 @pytest.mark.parametrize(

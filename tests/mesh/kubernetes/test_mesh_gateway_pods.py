@@ -20,7 +20,7 @@ from mesh.model.mesh_gateways import with_authorization
 from mesh.proxyconfig.remote_endpoints import Remotes
 from tests.support.sidecars.kubernetes import READY, namespace, pod
 
-CONFIG = ControllerConfig(bind_addresses=True)
+CONFIG = ControllerConfig()
 LABELS = {"mesh/gateway": "mesh-gateway", "app.kubernetes.io/component": "mesh-gateway"}
 
 
@@ -40,7 +40,7 @@ def placed(
         "spec": {"type": kind, "selector": LABELS, "ports": [{"port": 443, "targetPort": 8443, "nodePort": node_port}]},
         "status": {"loadBalancer": {"ingress": ingress}},
     }
-    return place(subject, namespace(within), [msgspec.convert(fields, Service)], config, is_account_taken=False)
+    return place(subject, namespace(within), [msgspec.convert(fields, Service)], config)
 
 
 @pytest.mark.parametrize(

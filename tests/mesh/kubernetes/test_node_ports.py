@@ -37,7 +37,7 @@ def placed(number, labels=None, addresses=(NODE,)):
     scheduled = {"type": "PodScheduled", "status": "True", "lastTransitionTime": f"{number:05}"}
     status = {"conditions": [scheduled], "hostIPs": [{"ip": one} for one in addresses]}
     subject = pod(labels, name=f"p{number}", status=status, serviceAccountName="api")
-    return place(subject, namespace(), [API], CONFIG, is_account_taken=True)
+    return place(subject, namespace(), [API], CONFIG)
 
 
 def advertised(ports, placement):
@@ -65,7 +65,7 @@ def test_a_host_port_is_not_forwarded_to_another_pod():
     def publishing(*numbers):
         ports = [{"containerPort": 80, "hostPort": number} for number in numbers]
         subject = pod({"mesh/mode": "none"}, name="other", app={"ports": ports})
-        return place(subject, namespace(), [], CONFIG, is_account_taken=True)
+        return place(subject, namespace(), [], CONFIG)
 
     own = placed(1)
     first, second = NodePorts([own], "one").forwarded

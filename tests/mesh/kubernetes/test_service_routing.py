@@ -29,7 +29,6 @@ from mesh.traffic.policy import HashPolicy, LoadBalancing
 from mesh.traffic.ports import TlsPolicy
 from tests.agent.host.sidecars.sidecar_inputs import facts
 
-ON = ControllerConfig(service_routing=True)
 ZONES = {"a1": "a", "a2": "a", "b1": "b", "c1": "c", "bare": ""}  # by node
 HEALTH = {"ready": ("passing", ""), "terminating": ("critical", STILL_SERVING), "unready": ("critical", "")}
 LOCAL = {"internalTrafficPolicy": "Local"}
@@ -39,7 +38,7 @@ VIRTUAL = VirtualIp("api_shop", "240.0.0.1")
 
 def pod(labels=None, *, name="p", **spec):
     metadata = {"name": name, "namespace": "shop", "uid": f"uid-{name}", "labels": labels or {"tier": "a"}}
-    return msgspec.convert({"metadata": metadata, "spec": spec}, Pod)
+    return msgspec.convert({"metadata": metadata, "spec": {"serviceAccountName": "api", **spec}}, Pod)
 
 
 def service(name, *ports, **spec):
@@ -56,8 +55,8 @@ def node(zone, region="north"):
     return Object(metadata=Metadata(labels={name: value for name, value in labels.items() if value}))
 
 
-def cluster(config=ON, **spec):
-    index = WorkloadIndex(config)
+def cluster(**spec):
+    index = WorkloadIndex(ControllerConfig())
     index.set_namespace("shop", Object(metadata=Metadata(name="shop", labels={"mesh/mode": "node"})))
     index.set_service(Key("shop", "api"), service("api", {"port": 80}, **spec))
     for name, zone in ZONES.items():
@@ -169,10 +168,10 @@ def test_a_caller_on_a_vm_reaches_every_pod():
     assert (len(listener.target.endpoints), listener.target.load_balancing.hash_policies) == (2, ())
 
 
-def test_a_usable_pod_whose_agent_states_no_settings_suspends_them():
-    index, older = cluster(**LOCAL), cluster(ControllerConfig(), **LOCAL)
+def test_a_usable_pod_whose_agent_has_not_received_the_settings_suspends_them():
+    index, outdated = cluster(**LOCAL), cluster()
     for state, nodes in (("ready", ["a1", "b1"]), ("unready", [])):
-        instances = (*rows(older, a1=state), *rows(index, b1="ready"))
+        instances = (*rows(outdated, a1=state), *rows(index, b1="ready"))
         assert called(render(inputs(index, "a1", instances)).config) == nodes
 
 
@@ -214,12 +213,8 @@ def test_a_zone_without_a_region_is_in_the_datacenter():
 
 
 @pytest.mark.parametrize("field", [LOCAL, {"sessionAffinity": "ClientIP"}, {"trafficDistribution": "PreferSameNode"}])
-def test_a_setting_has_no_effect_and_is_reported_without_the_opt_in(field):
-    index = cluster(ControllerConfig(), **field)
-    assert reasons(index.place(pod())) == [("FieldIgnored", "api")]
+def test_a_setting_that_the_mesh_follows_is_not_reported(field):
     assert reasons(cluster(**field).place(pod())) == []
-    config = render(inputs(index, "a1", rows(index, a1="ready", b1="ready"))).config
-    assert (config.locality, called(config), target(config).load_balancing.hash_policies) == ("", ["a1", "b1"], ())
 
 
 def test_a_label_cannot_pose_as_a_setting():
@@ -235,7 +230,9 @@ def test_endpoints_outside_the_mesh_have_their_node_and_terminate_node_by_node()
         for number, (name, conditions) in enumerate((("a1", {}), ("a1", leaving), ("b1", leaving)))
     ]
     part = msgspec.convert({"addressType": "IPv4", "endpoints": endpoints}, EndpointSlice)
-    found = to_mesh.instances_of(service("api", **LOCAL), [part], {}, ON, {Key("", "b1"): node("b")}).values()
+    found = to_mesh.instances_of(
+        service("api", **LOCAL), [part], {}, ControllerConfig(), {Key("", "b1"): node("b")}
+    ).values()
     assert [one.is_ready for one in found] == [True, False, True]
     own = {"kubernetes-node": "kubernetes/b1", "kubernetes-locality": "north/b", "kubernetes-routing": "Local"}
     assert list(found)[-1].service["Meta"].items() >= own.items()

@@ -4,9 +4,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.kubernetes.controller_config import ControllerConfig
-from mesh.kubernetes.enrollment.identity import updated_record
 from mesh.kubernetes.enrollment.index import WorkloadIndex
-from mesh.kubernetes.enrollment.records import StoredRecord, record_fields
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Metadata, Object, OwnerReference, Pod, Service
 from mesh.kubernetes.resources.kinds import Resource
@@ -50,7 +48,7 @@ def replica(name, labels=None, *, owner="back", template="5d8f", address="10.0.0
 
 
 class Cluster:
-    """The namespace `shop`, whose identities are stored after each change."""
+    """The namespace `shop`."""
 
     def __init__(self, *objects, **config):
         self.index = WorkloadIndex(ControllerConfig(modes=("node", "sidecar"), **config))
@@ -60,13 +58,9 @@ class Cluster:
     def apply(self, *objects):
         for one in objects:
             (self.index.set_pod if isinstance(one, Pod) else self.index.set_service)(one.key, one)
-        for name in self.index.record_names():
-            if record := updated_record(self.index.records.get(name), self.index.pods_of(name)):
-                self.index.set_record(name, msgspec.convert(record_fields(record, None), StoredRecord).parse())
 
     def delete(self, kind, name):
         (self.index.set_pod if kind == "pod" else self.index.set_service)(Key("shop", name), None)
-        self.apply()
 
     def placement(self, name):
         return self.index.placements[Key("shop", name)]

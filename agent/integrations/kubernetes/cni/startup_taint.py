@@ -9,13 +9,12 @@ from agent.integrations.kubernetes.client import ApiError
 from agent.integrations.kubernetes.context import Context
 from agent.integrations.kubernetes.informer import Informer, Pending
 from mesh.errors import Unreachable
-from mesh.kubernetes.controller_config import NodeConfig
 from mesh.kubernetes.kinds import NODE, Json, Key
 from mesh.kubernetes.objects import Object, Part, Pod
 
 _LOG = logging.getLogger("mesh.kubernetes")
 
-TAINT: Final = NodeConfig().startup_taint  # the default, under its released name
+
 _RETRY_S: Final = 1.0
 
 

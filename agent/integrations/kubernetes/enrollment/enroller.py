@@ -13,7 +13,6 @@ from agent.common.http.request import ApiRequest, ApiResponse, Handler, Route, j
 from agent.integrations.kubernetes.client import ApiError
 from agent.integrations.kubernetes.context import Context
 from agent.integrations.kubernetes.enrollment.authentication import Authenticator, Unauthenticated
-from agent.integrations.kubernetes.enrollment.identities import Identities
 from agent.integrations.kubernetes.enrollment.nodes import Admissions, StaleNodes
 from agent.integrations.kubernetes.enrollment.tokens import Tokens
 from agent.integrations.kubernetes.enrollment.workloads import Workloads, pod_id
@@ -76,15 +75,12 @@ class Enroller:
                 await self._tokens.run()
 
     async def lead(self) -> None:
-        """Report problems, store identities, and remove the tokens and nodes of pods that are gone, until cancelled."""
+        """Report problems, and remove the tokens and nodes of pods that are gone, until cancelled."""
         with self._tokens.leading():
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(self._workloads.report_problems)
-                if not self._context.config.account_identity:
-                    nursery.start_soon(Identities(self._context, self._workloads).run)
-                if self._context.registrations:
-                    report = partial(report_findings, self._context, self._workloads.index)
-                    nursery.start_soon(retry_on_error, "controller", "looking for cut-off callers", report)
+                report = partial(report_findings, self._context, self._workloads.index)
+                nursery.start_soon(retry_on_error, "controller", "looking for cut-off callers", report)
                 of_traffic = partial(report_traffic, self._context, self._workloads.index)
                 nursery.start_soon(retry_on_error, "controller", "reporting denials and suspects", of_traffic)
                 remove = partial(retry_on_error, "controller", "removing the nodes of deleted pods")

@@ -16,7 +16,6 @@ from mesh.kubernetes.enrollment.grants import PodId
 from mesh.kubernetes.enrollment.index import Change, WorkloadIndex
 from mesh.kubernetes.enrollment.placement import Placement
 from mesh.kubernetes.enrollment.ports import host_ports
-from mesh.kubernetes.enrollment.records import StoredRecord
 from mesh.kubernetes.events import REPORT_AGAIN_S
 from mesh.kubernetes.intention_gaps import pod_group
 from mesh.kubernetes.kinds import NAMESPACE, POD, SERVICE, Key
@@ -35,15 +34,11 @@ def pod_id(pod: Pod) -> PodId:
 
 
 class Workloads:
-    """The index of one replica. `changed` receives each pod whose placement has changed, or that is gone.
-
-    While the replica leads, `unrecorded` receives the name of each record of an identity that may be out of date.
-    """
+    """The index of one replica. `changed` receives each pod whose placement has changed, or that is gone."""
 
     def __init__(self, context: Context) -> None:
         self.index = WorkloadIndex(context.config, self._isolating)
         self.changed = Pending[PodId]()
-        self.unrecorded = Pending[str]()
         self._context = context
         self._events: WeakValueDictionary[Key | str, trio.Event] = WeakValueDictionary()
         self._is_reporting = False
@@ -53,12 +48,11 @@ class Workloads:
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Follow Flagger's Canaries and the time until cancelled. The task has started once the Canaries are known."""
         async with trio.open_nursery() as nursery:
-            if self._context.config.canary_intentions:
-                nursery.start_soon(self._canaries.run)
-                with trio.move_on_after(CANARIES_S):
-                    await self._canaries.synced.wait()
-                if not self._canaries.synced.is_set():
-                    _LOG.warning("cannot list %s yet, so their Services are not in the mesh", CANARY.definition)
+            nursery.start_soon(self._canaries.run)
+            with trio.move_on_after(CANARIES_S):
+                await self._canaries.synced.wait()
+            if not self._canaries.synced.is_set():
+                _LOG.warning("cannot list %s yet, so their Services are not in the mesh", CANARY.definition)
             task_status.started()
             while True:
                 for change in self.index.handle_timer(trio.current_time()):
@@ -93,7 +87,6 @@ class Workloads:
         context, index = self._context, self.index
         with (
             context.namespaces.listening(self._listener(lambda key, one: index.set_namespace(key.name, one))),
-            context.identities.listening(self._listener(self._set_record)),
             context.nodes.listening(self._listener(lambda key, one: index.set_node(key.name, one))),
             context.services.listening(self._listener(index.set_service)),
             context.pods.listening(self._listener(index.set_pod)),
@@ -128,22 +121,15 @@ class Workloads:
                 event.set()
 
     async def report_problems(self) -> None:
-        """Create an event for each problem, and fill `unrecorded`, until cancelled."""
+        """Create an event for each problem, until cancelled."""
         self._is_reporting = True
         try:
-            for name in self.index.record_names():
-                self.unrecorded.add(name)
             while True:
                 for placement in self.index.placements.values():
                     self._report(placement)
                 await trio.sleep(REPORT_AGAIN_S)
         finally:
             self._is_reporting = False
-
-    def _set_record(self, key: Key, stored: StoredRecord | None) -> list[Change]:
-        if self._is_reporting:
-            self.unrecorded.add(key.name)
-        return self.index.set_record(key.name, None if stored is None else stored.parse())
 
     def _registration_changed(self, before: Registration | None, after: Registration | None) -> None:
         if [*targets_of(before or Registration())] != [*targets_of(after or Registration())]:
@@ -166,8 +152,6 @@ class Workloads:
         for placement in filter(None, change):
             if placement.mode is not None:
                 self.changed.add(pod_id(placement.pod))
-            if placement.naming is not None and self._is_reporting:
-                self.unrecorded.add(placement.naming.workload.record_name)
             if placement.mode or placement.is_undecided or change.after is None or host_ports(placement.pod):
                 self.wake(placement.pod)
         if self._is_reporting and change.after is not None:

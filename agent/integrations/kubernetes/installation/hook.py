@@ -3,32 +3,26 @@
 from typing import Final
 
 from agent.integrations.kubernetes.client import ApiError, KubeClient
-from agent.integrations.kubernetes.installation.setup import KEYS_SECRET, set_up
-from agent.integrations.kubernetes.installation.stored import LABELS, ConfigMap, Secret
-from agent.integrations.kubernetes.installation.trust import inject_ca
+from agent.integrations.kubernetes.installation.setup import set_up
+from agent.integrations.kubernetes.installation.stored import LABELS, ConfigMap
 from mesh.errors import ConfigError
 from mesh.kubernetes.controller_config import HookConfig, InstallationConfig
-from mesh.kubernetes.installation import CA_KEY, KEEP, OLDEST, RECORD
-from mesh.kubernetes.kinds import CONFIG_MAP, JOB, SECRET, STATEFUL_SET, Json, Key, Kind
+from mesh.kubernetes.installation import CA_KEY, RECORD
+from mesh.kubernetes.kinds import CONFIG_MAP, JOB, STATEFUL_SET, Json, Key, Kind
 from mesh.kubernetes.objects import Object
-from mesh.kubernetes.resources.grants import ACCOUNT, RBAC
+from mesh.kubernetes.resources.grants import RBAC
 
 _BINDING: Final = Kind(RBAC, "v1", "ClusterRoleBinding", "clusterrolebindings")
 _NAME: Final = "mesh-setup"
-_ROLE: Final = "mesh-all-namespaces"
 _WITHOUT_HOOKS: Final = "mesh-without-hooks"  # see the chart's setup.yaml
 
 
 async def run_hook(kube: KubeClient, namespace: str, config: InstallationConfig, hook: HookConfig) -> None:
     """Prepare the cluster for the chart's objects. Raises ConfigError if they would break the mesh."""
     await _require_all_servers(kube, namespace, hook.servers)
-    version = await set_up(kube, namespace, config)
-    if config.generates_keys:
-        await _keep(kube, Key(namespace, KEYS_SECRET))
-    if config.generates_certificate:
-        await _keep(kube, Key(namespace, config.tls_secret))
+    await set_up(kube, namespace, config)
     await _copy_ca(kube, namespace, config.ca_namespaces)
-    await _bind_all_namespaces(kube, namespace, is_wanted=hook.may_bind_all and version == OLDEST)
+    await kube.delete(_BINDING, Key("", "mesh-all-namespaces"))  # the hook of PREVIOUS may have created it
     if await expire_unless_hook(kube, Key(namespace, _NAME)):
         await kube.delete(_BINDING, Key("", _NAME))
 
@@ -56,18 +50,6 @@ async def _require_all_servers(kube: KubeClient, namespace: str, wanted: int) ->
         )
 
 
-async def _keep(kube: KubeClient, key: Key) -> None:
-    """Protect a Secret that the chart of 0.4.0 or earlier has rendered, and the CA bundles that came from it."""
-    secret = await kube.get(SECRET, key, Secret)
-    if secret is None or KEEP.items() <= secret.metadata.annotations.items():
-        return
-    if ca_pem := secret.texts.get(CA_KEY):
-        # A server-side apply removes the fields that it wrote before, unless another client has changed them since.
-        await inject_ca(kube, f"{ca_pem}\n")
-        await inject_ca(kube, ca_pem)
-    await kube.patch(SECRET, key, {"metadata": {"annotations": KEEP}})
-
-
 async def _copy_ca(kube: KubeClient, namespace: str, others: tuple[str, ...]) -> None:
     """Copy the CA to the namespaces of the chart's gateways, whose pods would otherwise wait for the controller."""
     record = await kube.get(CONFIG_MAP, Key(namespace, RECORD), ConfigMap)
@@ -80,17 +62,3 @@ async def _copy_ca(kube: KubeClient, namespace: str, others: tuple[str, ...]) ->
         except ApiError as error:
             if error.status != 404:  # the same release may create the namespace after its hooks
                 raise
-
-
-async def _bind_all_namespaces(kube: KubeClient, namespace: str, *, is_wanted: bool) -> None:
-    """Let the controller read all Secrets only with the defaults of 0.3, which the chart's roles cannot depend on."""
-    key = Key("", _ROLE)
-    if not is_wanted:
-        await kube.delete(_BINDING, key)
-    elif await kube.get(_BINDING, key, Object) is None:
-        body = {
-            "metadata": {"name": _ROLE},
-            "roleRef": {"apiGroup": RBAC, "kind": "ClusterRole", "name": _ROLE},
-            "subjects": [{"kind": "ServiceAccount", "name": ACCOUNT, "namespace": namespace}],
-        }
-        await kube.create(_BINDING, "", body)

@@ -11,19 +11,11 @@ import msgspec
 import trio
 
 from agent.integrations.kubernetes.client import ApiError, KubeClient
-from agent.integrations.kubernetes.installation.stored import ConfigMap, Secret, create_secret, write_config_map
+from agent.integrations.kubernetes.installation.stored import ConfigMap, Secret, create_secret
 from agent.integrations.kubernetes.installation.trust import certificate_data, publish
 from mesh.errors import ConfigError, Unreachable
 from mesh.kubernetes.controller_config import InstallationConfig
-from mesh.kubernetes.installation import (
-    CA_KEY,
-    RECORD,
-    VERSION_ANNOTATION,
-    VERSION_KEY,
-    first_version,
-    record_data,
-    used_volumes,
-)
+from mesh.kubernetes.installation import CA_KEY, RECORD, used_volumes
 from mesh.kubernetes.kinds import CONFIG_MAP, LEASE, SECRET, STATEFUL_SET, Json, Key, Kind
 from mesh.kubernetes.objects import Object, Part
 
@@ -52,27 +44,20 @@ async def until_settled(step: Callable[[], Awaitable[object]]) -> object:
     return await step()
 
 
-async def set_up(kube: KubeClient, namespace: str, config: InstallationConfig) -> str:
-    """Create what the installation lacks, and return its defaults version. Raises ConfigError if the keys are lost."""
+async def set_up(kube: KubeClient, namespace: str, config: InstallationConfig) -> None:
+    """Create what the installation lacks. Raises ConfigError if the keys are lost."""
     # The Lease is read first: if a controller has led by now, the keys existed before the next read.
     lease = await kube.get(LEASE, Key(namespace, "mesh-controller"), Json)
     keys = await kube.get(SECRET, Key(namespace, KEYS_SECRET), Object) if config.generates_keys else None
     if config.generates_keys and keys is None:
         await _require_new_servers(kube, namespace, lease["spec"].get("renewTime", "") if lease else "")
-    record = await kube.get(CONFIG_MAP, Key(namespace, RECORD), ConfigMap)
-    stored = record.data if record else {}
-    version = config.defaults_version or stored.get(VERSION_KEY)
-    if not version:
-        settings = await kube.get(CONFIG_MAP, Key(namespace, "mesh-controller"), Object)
-        version = first_version(settings, keys, has_run=lease is not None)
-    await write_config_map(kube, Key(namespace, RECORD), record, record_data(version))
-    if config.generates_keys and keys is None:
         data = {"gossip-key": base64.b64encode(secrets.token_bytes(32)).decode(), "acl-token": str(uuid.uuid4())}
-        await create_secret(kube, Key(namespace, KEYS_SECRET), "Opaque", data, {VERSION_ANNOTATION: version})
+        await create_secret(kube, Key(namespace, KEYS_SECRET), "Opaque", data)
         _LOG.info("created the Secret %s/%s with a gossip key and a management token", namespace, KEYS_SECRET)
     if config.tls_secret:
-        await _set_up_certificate(kube, Key(namespace, config.tls_secret), config, had_ca=CA_KEY in stored)
-    return version
+        record = await kube.get(CONFIG_MAP, Key(namespace, RECORD), ConfigMap)
+        had_ca = record is not None and CA_KEY in record.data
+        await _set_up_certificate(kube, Key(namespace, config.tls_secret), config, had_ca=had_ca)
 
 
 async def _require_new_servers(kube: KubeClient, namespace: str, led_at: str) -> None:
@@ -88,7 +73,7 @@ async def _require_new_servers(kube: KubeClient, namespace: str, led_at: str) ->
 async def _set_up_certificate(kube: KubeClient, key: Key, config: InstallationConfig, *, had_ca: bool) -> None:
     secret = await kube.get(SECRET, key, Secret)
     if secret is None and config.generates_certificate:
-        await create_secret(kube, key, "kubernetes.io/tls", certificate_data(key.namespace, {}), {})
+        await create_secret(kube, key, "kubernetes.io/tls", certificate_data(key.namespace, {}))
         _LOG.info("created the Secret %s with the controller's certificate", key)
         if had_ca:
             _LOG.warning("the controller has a new CA; restart the DaemonSet mesh-node and the pods with a sidecar")

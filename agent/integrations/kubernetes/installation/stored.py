@@ -39,11 +39,9 @@ def encoded(data: Mapping[str, str]) -> Json:
     return {name: base64.b64encode(value.encode()).decode() for name, value in data.items()}
 
 
-async def create_secret(
-    kube: KubeClient, key: Key, kind: str, data: Mapping[str, str], annotations: Mapping[str, str]
-) -> None:
+async def create_secret(kube: KubeClient, key: Key, kind: str, data: Mapping[str, str]) -> None:
     """Create a Secret of the type `kind`. Raises ApiError with 409 if another replica was first."""
-    metadata = {"name": key.name, "labels": LABELS, "annotations": {**KEEP, **annotations}}
+    metadata = {"name": key.name, "labels": LABELS, "annotations": KEEP}
     await kube.create(SECRET, key.namespace, {"metadata": metadata, "type": kind, "data": encoded(data)})
 
 

@@ -18,7 +18,7 @@ from mesh.ca.agents import new_key
 from mesh.errors import ConfigError, MeshError
 from mesh.kubernetes.controller_certificate import renewed
 from mesh.kubernetes.controller_config import InstallationConfig
-from mesh.kubernetes.installation import CA_KEY, RECORD, record_data
+from mesh.kubernetes.installation import CA_KEY, RECORD
 from mesh.kubernetes.kinds import CONFIG_MAP, SECRET, Json, Key, Kind
 from mesh.kubernetes.objects import Object, Part
 from mesh.kubernetes.resources.apply_analysis import WEBHOOK_NAME, analysis_path
@@ -83,9 +83,6 @@ async def keep_trust(kube: KubeClient, namespace: str, config: InstallationConfi
 
 
 async def _reconcile(kube: KubeClient, namespace: str, config: InstallationConfig) -> None:
-    key = Key(namespace, RECORD)
-    if await kube.get(CONFIG_MAP, key, ConfigMap) is None:  # no new pod of the chart can start without it
-        await write_config_map(kube, key, None, record_data(config.defaults_version))
     if config.tls_secret:
         key = Key(namespace, config.tls_secret)
         if (secret := await kube.get(SECRET, key, Secret)) is None:
@@ -103,13 +100,13 @@ async def publish(kube: KubeClient, secret: Secret, config: InstallationConfig, 
         data = wanted
     if not data.get(CA_KEY):
         raise ConfigError(f"the Secret {secret.key} has no {CA_KEY}; add it, or set the chart's value controller.ca")
-    await inject_ca(kube, data[CA_KEY])
+    await _inject_ca(kube, data[CA_KEY])
     await _set_analysis_path(kube, analysis_path(data.get("tls.key", "").encode()))
     for key in (Key(namespace, RECORD) for namespace in namespaces):
         await write_config_map(kube, key, await kube.get(CONFIG_MAP, key, ConfigMap), {CA_KEY: data[CA_KEY]})
 
 
-async def inject_ca(kube: KubeClient, ca_pem: str) -> None:
+async def _inject_ca(kube: KubeClient, ca_pem: str) -> None:
     """Set the CA bundle of the chart's webhooks, unless cert-manager does."""
     for name, kind in _WEBHOOKS.items():
         found = await kube.get(kind, Key("", name), _Configuration)

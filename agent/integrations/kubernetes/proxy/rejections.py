@@ -24,8 +24,7 @@ async def report_rejections(pods: Pods, agent: AgentClient) -> NoReturn:
             continue
         try:
             exposition = await agent.call("GET", "/v1/agent/metrics", params={"format": "prometheus"})
-            problems = rejections.receive_metrics(exposition.decode(), list(pods.roster.workloads()))
-            for problem in sorted(problems, key=lambda found: found.reason):  # older controllers know only the first
+            for problem in rejections.receive_metrics(exposition.decode(), list(pods.roster.workloads())):
                 await pods.controller.report(problem)
         except MeshError as error:
             _LOG.debug("cannot report failed connections: %s", error)

@@ -35,7 +35,7 @@ class Credentials:
         client: KubeClient,
         nursery: trio.Nursery,
         changed: Callable[[], None],
-        secret_namespaces: Callable[[], Set[str]] | Collection[str] = (),
+        secret_namespaces: Callable[[], Set[str]],
     ) -> None:
         self._client = client
         self._nursery = nursery
@@ -43,7 +43,7 @@ class Credentials:
         self._names: dict[tuple[str, str], Informer[Object]] = {}
         self._marked: dict[str, Informer[Object]] = {}
         self._watches: dict[Informer[Object], trio.CancelScope] = {}
-        self._secret_namespaces = secret_namespaces if callable(secret_namespaces) else lambda: {*secret_namespaces}
+        self._secret_namespaces = secret_namespaces
         self._forbidden: Set[Origin] = frozenset()
         self._referenced: Set[Origin] = frozenset()
         self._read: dict[Origin, tuple[Object, Wanted | None]] = {}

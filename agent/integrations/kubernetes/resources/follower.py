@@ -228,10 +228,9 @@ class _Follower:
         wanted = [*await self._credentials.wanted(referenced), *settings, *wanted]
         await self._read_ledger()
         settled = deletable_kinds(wanted, cluster) | {MESH_CONFIG}
-        if context.config.istio_conventions:
-            wanted = [*self._registry(wanted), *wanted]  # first, so that no call is blocked meanwhile
-            if "Sidecar" not in settled or not context.registry.is_complete.is_set():
-                settled -= {SERVICE_ENTRY}
+        wanted = [*self._registry(wanted), *wanted]  # first, so that no call is blocked meanwhile
+        if "Sidecar" not in settled or not context.registry.is_complete.is_set():
+            settled -= {SERVICE_ENTRY}
         if batch := self._ledger.next_batch(wanted, settled):
             await self._send(batch, wanted, cluster)
             await self._read_ledger()

@@ -148,8 +148,7 @@ class CatalogWriter:
         for key in keys:
             with isolate(f"Service {key}", "adding it to the catalog", partial(self._pending.add, key)) as attempt:
                 wanted, stored = self._wanted_rows(key), self._stored.get(key, {})
-                if self._context.config.istio_conventions:
-                    self._register(key)
+                self._register(key)
                 changes = by_node.setdefault(to_mesh.node_of(self._cluster, key), [])
                 changes += ((key, name, row) for name, row in wanted.items() if stored.get(name) != row.revision)
                 changes += ((key, name, None) for name in stored.keys() - wanted.keys())

@@ -71,14 +71,6 @@ async def test_a_failed_write_is_repeated_after_a_pause(autojump_clock):
     assert (len(server.events()), server.writes.total()) == (1, 2)
 
 
-async def test_the_role_of_an_earlier_chart_still_gets_events(autojump_clock):
-    server = ApiServer()
-    server.denied = {"GET", "PATCH"}
-    async with controller(server) as events:
-        await report(events, 70)
-    assert (len(server.events()), server.writes.total()) == (1, 3)
-
-
 async def test_one_objects_flood_is_cut_off_and_hides_no_other_reason(autojump_clock):
     server = ApiServer()
     async with controller(server) as events:

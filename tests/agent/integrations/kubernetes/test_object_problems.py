@@ -53,7 +53,6 @@ class Cluster:
         self._routes = (*all_routes(backend, runtime), *statuses.routes())
         self._config = ControllerConfig(
             tls_dir=str(folder),
-            account_identity=True,
             installation=InstallationConfig(tls_secret="own"),
             gateways=GatewaysConfig(shares_istio_ingress=True),
         )

@@ -39,7 +39,7 @@ async def events_of(services, edges=(), hosts=(), pods=(), traffic=None, ports=(
     context = context_of(ControllerConfig(), server, routes)
     async with trio.open_nursery() as nursery:
         await nursery.start(context.run)
-        nursery.start_soon(report_traffic, context, Cluster(*pods, account_identity=True).index)
+        nursery.start_soon(report_traffic, context, Cluster(*pods).index)
         await trio.sleep(600)
         nursery.cancel_scope.cancel()
     assert [collection for collection, *_ in server.writes.elements()] == ["events"] * len(server.events())

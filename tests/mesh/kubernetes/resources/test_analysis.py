@@ -45,12 +45,6 @@ def test_a_finding_about_an_intention_names_its_source():
     assert shown(row) == {"ServiceIntentions shop/db": [("needs-http", "web => db_shop: it denies")]}
 
 
-def test_a_row_of_an_earlier_agent_reaches_its_subject():
-    assert [*shown(Analyzed(code="no-effect", subject="VirtualService bank/api", text="x"))] == [
-        "VirtualService bank/api"
-    ]
-
-
 def test_two_namespaces_with_one_finding_do_not_learn_each_others_resources():
     objects = ref("VirtualService bank/api"), ref("VirtualService shop/api")
     text = "it overrides VirtualService shop/api"
@@ -80,7 +74,7 @@ def test_names_of_other_namespaces_are_hidden_except_from_operators(text, expect
 @pytest.mark.parametrize("advice", ["allow them: mesh intention create a b", "run `mesh defaults -update`"])
 def test_only_an_operator_is_told_to_run_a_command_of_mesh(advice):
     def text(name):
-        return shown(Analyzed(code="any", subject=name, text="broken", advice=advice))[name][0][1]
+        return shown(Analyzed(code="any", subject=name, text="broken", advice=advice, objects=(ref(name),)))[name][0][1]
 
     assert advice in text("DestinationRule istio-system/api")
     assert text("DestinationRule shop/api").startswith("broken. Fix: ask an operator")
@@ -110,7 +104,7 @@ def test_many_findings_that_another_namespace_causes_do_not_displace_an_objects_
     own = "VirtualService shop/api"
     others = [f"VirtualService bank/r{number}" for number in range(FINDINGS_MAX)]
     rows = [Analyzed(code="c", subject=name, text=name[-2:], objects=(ref(name), ref(own))) for name in others]
-    assert ("own", "broken") in shown(*rows, Analyzed(code="own", subject=own, text="broken"))[own]
+    assert ("own", "broken") in shown(*rows, Analyzed(code="own", subject=own, text="broken", objects=(ref(own),)))[own]
 
 
 def intentions_from(source):

@@ -1,4 +1,4 @@
-"""Manifests find the accounts, the ports and the registry of Istio's installation, or are told that they do not."""
+"""Manifests find the accounts, the ports and the registry of Istio's installation."""
 
 import json
 
@@ -58,9 +58,9 @@ PODS = pod(f"istio-system/{INGRESS}", LABELS), pod("shop/web", {"app": "web"})
 SERVICE = service(f"istio-system/{INGRESS}", {80: 80, 443: 443}, selector=LABELS)
 
 
-def installed(*objects, is_on=True):
+def installed(*objects):
     cluster = cluster_of(*objects)
-    return cluster._replace(services={SERVICE.key: SERVICE}, shares_istio_ingress=True, istio_conventions=is_on)
+    return cluster._replace(services={SERVICE.key: SERVICE}, shares_istio_ingress=True)
 
 
 def config_of(wanted):
@@ -99,11 +99,10 @@ def names_the_gateway(compiled):
         ({"when": [{"key": "source.serviceAccount", "notValues": [f"istio-system/{ACCOUNT}"]}]}, True),
     ],
 )
-def test_istios_account_always_keeps_the_gateway_out_and_admits_it_only_after_opting_in(action, rule, is_negated):
+def test_istios_account_always_keeps_the_gateway_out_and_admits_it_only_in_kubernetes(action, rule, is_negated):
     keeps_out = (action == "DENY") != is_negated
-    for is_on in (False, True):
-        (compiled,) = config_of(wanted_in(installed(policy(action, rule), is_on=is_on))).policies.policies
-        assert names_the_gateway(compiled) == (is_on or keeps_out)
+    (compiled,) = config_of(wanted_in(installed(policy(action, rule)))).policies.policies
+    assert names_the_gateway(compiled)
     without_controller = Document("AuthorizationPolicy", "web", "shop", {"action": action, "rules": [rule]})
     assert names_the_gateway(policy_of(without_controller)) == keeps_out
 
@@ -202,8 +201,8 @@ def test_a_service_may_combine_exports_that_a_resource_may_not(annotation, expor
     assert registry_entry(listed, [], "east", set()).candidates[0].manifest["spec"]["exportTo"] == exported
 
 
-def warnings(given, *, is_on=True, annotations=()):
-    kind, key, cluster = given[0], key_of(given[1]), installed(CLASS, given, is_on=is_on)
+def warnings(given, *, annotations=()):
+    kind, key, cluster = given[0], key_of(given[1]), installed(CLASS, given)
     served, metadata = WATCHED[kind].latest, {**key._asdict(), "annotations": dict(annotations)}
     new = {
         "apiVersion": served.api_version,
@@ -248,34 +247,31 @@ def client_tls(namespace, labels, mode="MUTUAL"):
 
 
 @pytest.mark.parametrize(
-    ("given", "is_on", "expected"),
+    ("given", "expected"),
     [
-        (port_route({"port": 81, "gateways": ["mesh"]}), True, "has no port 81"),
-        (port_route({"port": 81, "gateways": ["mesh"]}, hosts=["unknown"]), True, ""),
-        (port_route({"port": 80, "gateways": ["mesh"]}), True, ""),
-        (port_route({"port": 81}), True, ""),
-        (gateway(80), False, ""),
-        (gateway(8080), True, ""),
-        (gateway(8080), False, "use 80, or set the chart's istioConventions=true"),
-        (gateway(31400), True, "does not lead to port 31400"),
-        (gateway(80, "egressgateway"), True, "no pod has namespace=shop, istio=egressgateway"),
-        (policy("ALLOW", source(principals=[PRINCIPAL])), True, ""),
-        (policy("DENY", source(principals=[PRINCIPAL])), False, ""),
-        (policy("ALLOW", source(principals=[PRINCIPAL])), False, "istioConventions=true"),
-        (policy("DENY", source(serviceAccounts=["web", "wbe"])), True, "no pod has the service account shop/wbe"),
-        (policy("DENY", source(serviceAccounts=["bank/unknown"])), True, ""),
-        (port_policy("8443"), False, "use 443, or set the chart's istioConventions=true"),
-        (port_policy("8443"), True, ""),
-        (port_policy("443"), False, ""),
-        (port_policy("8443", {"app": "web"}), False, ""),
-        (port_policy("8443", {}), False, ""),
-        (client_tls("shop", {"app": "web"}), True, "only gateways may read the key of the Secret client"),
-        (client_tls("shop", {"app": "web"}, "SIMPLE"), True, ""),
-        (client_tls("istio-system", LABELS), True, ""),
+        (port_route({"port": 81, "gateways": ["mesh"]}), "has no port 81"),
+        (port_route({"port": 81, "gateways": ["mesh"]}, hosts=["unknown"]), ""),
+        (port_route({"port": 80, "gateways": ["mesh"]}), ""),
+        (port_route({"port": 81}), ""),
+        (gateway(80), ""),
+        (gateway(8080), ""),
+        (gateway(31400), "does not lead to port 31400"),
+        (gateway(80, "egressgateway"), "no pod has namespace=shop, istio=egressgateway"),
+        (policy("ALLOW", source(principals=[PRINCIPAL])), ""),
+        (policy("DENY", source(principals=[PRINCIPAL])), ""),
+        (policy("DENY", source(serviceAccounts=["web", "wbe"])), "no pod has the service account shop/wbe"),
+        (policy("DENY", source(serviceAccounts=["bank/unknown"])), ""),
+        (port_policy("8443"), ""),
+        (port_policy("443"), ""),
+        (port_policy("8443", {"app": "web"}), ""),
+        (port_policy("8443", {}), ""),
+        (client_tls("shop", {"app": "web"}), "only gateways may read the key of the Secret client"),
+        (client_tls("shop", {"app": "web"}, "SIMPLE"), ""),
+        (client_tls("istio-system", LABELS), ""),
     ],
 )
-def test_kubectl_warns_of_what_cannot_take_effect(given, is_on, expected):
-    found = warnings(given, is_on=is_on)
+def test_kubectl_warns_of_what_cannot_take_effect(given, expected):
+    found = warnings(given)
     assert expected in found if expected else not found
 
 

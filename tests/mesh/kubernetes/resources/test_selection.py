@@ -268,13 +268,11 @@ def test_a_policy_that_denies_nothing_in_mesh_has_no_fallback(spec):
 
 
 @pytest.mark.parametrize("host", ["*.shop.svc.cluster.local", "*.local", "*"])
-def test_a_destination_rule_for_many_services_needs_the_opt_in(host):
+def test_a_destination_rule_for_many_services_is_accepted(host):
     cluster = cluster_of(
         ("DestinationRule", "shop/a", f"{{host: '{host}', trafficPolicy: {{tls: {{mode: ISTIO_MUTUAL}}}}}}")
     )
     (wanted,) = wanted_in(cluster)
-    assert (wanted.candidates, "serviceRouting" in wanted.rejection.message) == ((), True)
-    (wanted,) = wanted_in(cluster._replace(service_routing=True))
     assert not faults_of(wanted.candidates[0].manifest)
     assert host_problems("DestinationRule", *cluster.of("DestinationRule").values(), cluster) == []
 
@@ -310,5 +308,5 @@ def test_only_the_merged_intentions_that_would_lack_a_failing_objects_denials_st
     spec = "{{destination: {{name: {}}}, sources: [{{name: web, action: deny}}]}}".format
     destinations = {"shop/bad": "api", "shop/same": "api", "mesh-system/operators": "api_shop", "bank/other": "vault"}
     cluster = cluster_of(*(("ServiceIntentions", name, spec(service)) for name, service in destinations.items()))
-    wanted = select_with_bug(monkeypatch, cluster._replace(merges_intentions=True), "bad")
+    wanted = select_with_bug(monkeypatch, cluster, "bad")
     assert [entry.origin.key.name for entry in wanted if entry.candidates] == ["other"]

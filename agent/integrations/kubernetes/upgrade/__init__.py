@@ -1,0 +1,1 @@
+"""Kubernetes' part of the check that precedes an upgrade from PREVIOUS."""
