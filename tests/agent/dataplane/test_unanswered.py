@@ -73,7 +73,7 @@ class Scene:
     def canary(self):
         """Return the analysis of a step that sends all traffic to v2."""
         shift = Shift("v1", "v2", 0, connections=True)
-        analysis = Analysis(shift, Limits(1.0, 0.0, 10), LATENCY_BOUNDS_MS, allows_older=False)
+        analysis = Analysis(shift, Limits(1.0, 0.0, 10), LATENCY_BOUNDS_MS)
         self.look(analysis)
         analysis.begin_step(100)
         self.route("v2")

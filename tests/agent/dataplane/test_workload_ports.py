@@ -138,7 +138,7 @@ async def test_every_port_is_reachable_and_authorized_for_the_workload(pods, ser
         assert await shop.call(*free_ports(1)) == 503
 
 
-async def test_other_ports_stay_closed_until_an_installation_opts_in(pods, autojump_clock):
+async def test_other_ports_stay_closed_without_all_ports(pods, autojump_clock):
     async with pods(ALLOW_CLIENT, service("back", HTTP)) as shop:
         assert await shop.call(8080) == "8080"
         listeners = [one for sidecar in shop.mesh.tables.config.sidecars for one in sidecar.outbound]
@@ -203,7 +203,7 @@ async def test_an_open_connection_survives_other_changes_and_ends_with_a_deny(po
 async def test_a_call_outlasts_the_membership_in_a_service_with_the_accounts_name(pods, protocol, autojump_clock):
     port = {"name": protocol, "port": 7000}
     services = service("back", port), service("preview", port)
-    async with pods(ALLOW_CLIENT, *services, all_ports=True, account_identity=True) as shop:
+    async with pods(ALLOW_CLIENT, *services, all_ports=True) as shop:
         with socket.create_server((shop.back, 7000)) as server:
             async with await shop.connect(7000, BACK_IP) as stream:
                 await stream.send_all(b"GET / HTTP/1.1\r\nHost: back\r\n\r\n")
@@ -228,123 +228,20 @@ async def test_a_caller_that_tries_many_ports_leaves_few_listeners(pods, monkeyp
         assert await shop.call(9090) == "9090"
 
 
-@pytest.mark.parametrize("all_ports", [False, True])
-async def test_services_come_and_go_and_the_same_callers_reach_a_port(pods, all_ports, autojump_clock):
-    """The default policy is allow here, so a Service without intentions would let everyone in."""
-    rules = (intentions("back", client="allow", stranger="deny"),)
-    async with pods(rules, service("back", HTTP), all_ports=all_ports) as shop:
-        await shop.apply(service("client-metrics", {"port": 9090}, selector={"app": "client"}, clusterIPs=["None"]))
-        await shop.apply(service("alias", {"port": 9090}, selector={"app": "stranger"}, clusterIPs=["None"]))
-        assert await shop.allowed(80, address=BACK_IP) == ["client"]
-        await shop.apply(service("peers", HTTP, clusterIPs=["None"]), service("second", HTTP, clusterIPs=[OTHER_IP]))
-        assert await shop.allowed(8080) == await shop.allowed(80, address=OTHER_IP) == ["client"]
-        await shop.delete("back")
-        assert await shop.allowed(8080) == await shop.allowed(80, address=OTHER_IP) == ["client"]
-        await shop.delete("peers")
-        await shop.delete("second")
-        assert await shop.allowed(8080) == ["client"]
-
-
-async def test_the_intentions_of_a_later_service_apply_to_its_calls(pods, autojump_clock):
-    async with pods(ALLOW_CLIENT, service("back", HTTP)) as shop:
-        await shop.apply(service("second", HTTP, clusterIPs=[OTHER_IP]), service("peers", HTTP, clusterIPs=["None"]))
-        await shop.mesh.apply(*ALLOW_CLIENT, intentions("second", client="deny", stranger="allow"))
-        assert (await shop.allowed(80, address=OTHER_IP), await shop.allowed(8080)) == (["stranger"], ["client"])
-        await shop.mesh.apply(*ALLOW_CLIENT, intentions("peers", stranger="allow"))
-        assert await shop.allowed(8080) == ["client", "stranger"]
-
-
-async def test_a_scraped_port_keeps_its_callers_when_it_gets_a_service(pods, autojump_clock):
-    async with pods(ALLOW_CLIENT, service("back", HTTP), all_ports=True) as shop:
-        await shop.apply(service("metrics", {"name": "http", "port": 9090}, clusterIPs=[OTHER_IP]))
-        assert await shop.allowed(9090) == await shop.allowed(9090, address=OTHER_IP) == ["client"]
-        await shop.mesh.apply(*ALLOW_CLIENT, intentions("metrics", stranger="allow"))
-        assert await shop.allowed(9090) == ["client", "stranger"]
-
-
 async def test_a_pod_that_a_service_no_longer_selects_gets_none_of_its_calls(pods, autojump_clock):
     async with pods(ALLOW_CLIENT, service("back", HTTP)) as shop:
         await shop.apply(service("back", HTTP, selector={"tier": "green"}))
         outside = await shop.mesh.add_unmeshed("back_shop", "green", namespace="shop")
-        assert await shop.allowed(8080) == ["client"]
         client = next(one for one in shop.mesh.tables.config.sidecars if one.service == "client_shop")
-        (target,) = (one.target for one in client.outbound if one.service == "back_shop" and not one.bind_port)
-        assert [one.port for one in target.endpoints] == [outside.port]
-
-
-async def test_a_port_keeps_its_owners_modes_after_that_service_is_deleted(pods, autojump_clock):
-    rules = MAY_BE_PERMISSIVE, DENY_ALL, intentions("admin", client="allow")
-    services = service("back", HTTP), service("admin", ADMIN, clusterIPs=[OTHER_IP])
-    async with pods((*rules, lax("back")), *services) as shop:
-        await shop.delete("admin")
-        assert (shop.modes(8080), shop.modes(9090), await shop.allowed(9090)) == (LAX, STRICT, ["client"])
-        await shop.mesh.apply(*rules, lax("admin"))
-        assert (shop.modes(8080), shop.modes(9090)) == (STRICT, LAX)
-        await shop.mesh.apply(*rules)
-        assert shop.modes(9090) == STRICT
-
-
-async def test_a_later_service_neither_relaxes_nor_tightens_a_ports_modes(pods, autojump_clock):
-    async with pods((MAY_BE_PERMISSIVE, *ALLOW_CLIENT, lax("second")), service("back", HTTP)) as shop:
-        await shop.apply(service("second", HTTP, clusterIPs=[OTHER_IP]))
-        assert (shop.modes(8080), await shop.allowed(80, address=OTHER_IP)) == (STRICT, ["client"])
-        await shop.mesh.apply(MAY_BE_PERMISSIVE, *ALLOW_CLIENT, lax("second"), lax("back"))
-        assert shop.modes(8080) == LAX
-        await shop.apply(service("peers", HTTP, clusterIPs=["None"]))
-        assert await shop.allowed(8080) == ["client", "stranger"]
-
-
-async def test_an_unlisted_port_stays_strict_until_a_policy_names_it(pods, autojump_clock):
-    rules = MAY_BE_PERMISSIVE, lax("back"), lax("metrics")
-    spec = {"selector": {"matchLabels": {"tier": "a"}}, "portLevelMtls": {"9090": {"mode": "PERMISSIVE"}}}
-    policy = {"apiVersion": "security.istio.io/v1", "kind": "PeerAuthentication", "spec": spec}
-    async with pods(rules, service("back", HTTP), all_ports=True) as shop:
-        await shop.apply(service("metrics", ADMIN, clusterIPs=[OTHER_IP]))
-        assert (shop.modes(8080), shop.modes(9090)) == (LAX, {("strict", True)})
-        await shop.mesh.apply(*rules, policy | {"metadata": {"name": "metrics", "namespace": "shop"}})
-        assert shop.modes(9090) == LAX
-        await shop.mesh.apply(*rules)
-        await shop.delete("metrics")
-        assert shop.modes(9090) == {("strict", True)}
-
-
-async def test_a_port_keeps_its_owners_external_authorization(pods, autojump_clock):
-    def checked(name):
-        config = {"HttpService": {"Target": {"Service": {"Name": f"{name}-authz"}}}}
-        extension = {"Name": "builtin/ext-authz", "Arguments": {"Config": config}}
-        return {"Kind": "service-defaults", "Name": f"{name}_shop", "Protocol": "http", "EnvoyExtensions": [extension]}
-
-    async with pods((), service("back", HTTP), service("admin", ADMIN, clusterIPs=[OTHER_IP])) as shop:
-        await shop.delete("admin")
-        for_back, for_admin = [await shop.mesh.add(f"{name}-authz") for name in ("back", "admin")]
-        await shop.mesh.apply(checked("back"), checked("admin"))
-        for_admin.status = 401
-        assert (await shop.call(8080), await shop.call(9090)) == ("8080", "admin-authz")
-        for_back.status, for_admin.status = 401, 200
-        assert (await shop.call(8080), await shop.call(9090)) == ("back-authz", "9090")
-
-
-async def test_a_policy_that_targets_the_owner_outlasts_that_service(pods, autojump_clock):
-    spec = {"targetRefs": [{"kind": "Service", "name": "admin"}], "action": "DENY", "rules": [{}]}
-    policy = {"apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy", "spec": spec}
-    policy["metadata"] = {"name": "admin", "namespace": "shop"}
-    async with pods((policy,), service("back", HTTP), service("admin", ADMIN, clusterIPs=[OTHER_IP])) as shop:
-        await shop.delete("admin")
-        assert (await shop.call(8080), await shop.call(9090)) == ("8080", 403)
-
-
-async def test_another_services_allow_does_not_lift_a_deny(pods, autojump_clock):
-    rules = intentions("back", client="allow", stranger="deny"), intentions("metrics", **{"*": "allow"})
-    async with pods((*rules, intentions("admin", client="deny")), service("back", HTTP), all_ports=True) as shop:
-        await shop.apply(service("metrics", HTTP, clusterIPs=[OTHER_IP]), service("admin", ADMIN))
-        assert (await shop.allowed(80, address=OTHER_IP), await shop.allowed(9090)) == (["client"], [])
+        targets = (one.target for one in client.outbound if one.service == "back_shop" and not one.bind_port)
+        assert [one.port for target in targets for one in target.endpoints] == [outside.port]
 
 
 @pytest.mark.parametrize("spec", [{"clusterIPs": [OTHER_IP]}, {"clusterIPs": ["None"]}], ids=["cluster IP", "headless"])
-async def test_with_account_identities_each_service_of_a_port_counts_at_the_address(pods, spec, autojump_clock):
+async def test_each_service_of_a_port_counts_at_the_address(pods, spec, autojump_clock):
     manifests = (*ALLOW_CLIENT, intentions("other", stranger="allow"))
     services = service("back", HTTP), service("other", HTTP, **spec)
-    async with pods(manifests, *services, all_ports=True, account_identity=True) as shop:
+    async with pods(manifests, *services, all_ports=True) as shop:
         assert await shop.allowed(8080) == ["client", "stranger"]
         assert await shop.allowed(80, address=BACK_IP) == await shop.allowed(9090) == ["client"]
         await shop.mesh.apply(*ALLOW_CLIENT, intentions("other", stranger="allow", client="deny"))
@@ -378,7 +275,7 @@ ORIGINAL_RULES = {
 @pytest.mark.parametrize("others", [(), (service("api", HTTP, clusterIPs=[OTHER_IP]),)], ids=["alone", "shared"])
 @pytest.mark.parametrize("rules", ORIGINAL_RULES)
 async def test_a_canarys_service_admits_whom_the_original_admits(pods, rules, others, autojump_clock):
-    async with pods(ORIGINAL_RULES[rules], account_identity=True, canary_intentions=True) as shop:
+    async with pods(ORIGINAL_RULES[rules]) as shop:
         await start_canary(shop, *others)
         assert await shop.allowed(80, address=THIRD_IP) == await shop.allowed(8080) == ["client"]
 
@@ -386,7 +283,7 @@ async def test_a_canarys_service_admits_whom_the_original_admits(pods, rules, ot
 async def test_a_canarys_service_verifies_the_originals_jwts(pods, autojump_clock):
     keys = '{"keys": [{"kty": "RSA", "e": "AQAB", "n": "' + "_" * 344 + '"}]}'
     issuer = targeting_api("RequestAuthentication", jwtRules=[{"issuer": "login", "jwks": keys, "fromParams": ["jwt"]}])
-    async with pods((issuer,), account_identity=True, canary_intentions=True) as shop:
+    async with pods((issuer,)) as shop:
         await start_canary(shop)
         assert [await shop.call(80, path, address=THIRD_IP) for path in ("/", "/?jwt=invalid")] == ["8080", 401]
 

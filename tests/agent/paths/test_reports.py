@@ -43,7 +43,7 @@ async def reported(column):
 async def test_explain_prints_the_path_the_rules_and_the_reason(tmp_path, capsys, autojump_clock):
     async with running(DiscoveredAddress, HTTP, tmp_path) as column:
         (note,) = await column.apply(rules(column, "Hash", "Timeout"))
-        print_call_explanation(await column.explain(), "web", "api", {})
+        print_call_explanation(await column.explain(), "web", "api")
     text = "effect at a discovered address (consistent hash): the caller has chosen the instance"
     assert note.startswith(f"api: no {text}")
     assert f"No {text}" in capsys.readouterr().out
@@ -239,7 +239,7 @@ async def test_instances_that_get_no_calls_by_name_are_reported(tmp_path, capsys
         assert {(await column.call()).status for _ in range(16)} == {200, 503}
         assert [note for note in notes if text in note and "`expose:`" in note], notes
         assert {code for code, _text in await findings(column)} == {"undeclared-port", "no-port"}
-        print_call_explanation(await column.explain(), "web", "api", {})
+        print_call_explanation(await column.explain(), "web", "api")
         assert f"Problem: api-1, api-2 {text}" in capsys.readouterr().out
         assert text not in str(await column.apply([intention, split(0)]))
 

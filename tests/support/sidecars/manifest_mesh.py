@@ -17,7 +17,6 @@ from unittest import mock
 import trio
 
 from agent.cluster.ca.leaves import LeafManager
-from agent.cluster.gossip.servers import ServerList
 from agent.common.definitions.resources import read_resources
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tables import Tables
@@ -154,7 +153,6 @@ class ManifestMesh:
         self.worker = _InProcessWorker(self.tables)
         self._clock = WallClock(time.time() - trio.current_time())  # OpenSSL checks certificates by the real time
         self.backend = StateBackend(self._clock, datacenter=datacenter)
-        self.servers = ServerList(datacenter, random.Random(1))
         self.tenants = Tenants("", (), is_local)  # only the registrations of root can be neighbours
         self._nursery = nursery
         self._services = Services()
@@ -179,7 +177,6 @@ class ManifestMesh:
             host=HostInputs(self.datacenter, self.address, default_allow=True, locality=locality, node=node),
             tracing=tracing,
             usage=usage,
-            servers=self.servers,
             isolation=Isolation(self.tenants, acls_enforced=bool),
         )
         self._nursery.start_soon(self.reactor.run)
