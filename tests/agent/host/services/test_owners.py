@@ -105,7 +105,7 @@ def test_a_misspelled_owner_is_rejected(owner):
 
 
 @pytest.mark.parametrize("label", ["payments", "external-team", 7, {"team": "a"}])
-async def test_an_unrelated_owner_is_a_label_as_in_earlier_releases(label):
+async def test_an_unrelated_owner_is_only_a_label(label):
     agent = await started(None, meshed(config={"owner": label}))
     assert not agent.owners.is_external(WEB)
     assert not list(not_followed(ConfigEntry("proxy-defaults", "global", {"Config": {"owner": label}})))

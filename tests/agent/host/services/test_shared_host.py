@@ -7,10 +7,12 @@ from pathlib import Path
 import pytest
 import trio
 
+from agent.common.config import AgentConfig
 from agent.common.definitions import check_definition, service_definition
 from agent.host.services.local_state import LocalState
 from agent.host.sidecars.isolation import Isolation
 from agent.host.sidecars.registered import Sidecar
+from agent.migrations.data_dir import migrate_data_dir
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.ports import PortUse
 from mesh.acl.tenants import Tenant, Tenants
@@ -233,7 +235,7 @@ async def test_a_config_entry_gets_no_port_of_another_service_regardless_of_the_
         await register(state, meshed("shop", 81, Upstreams=upstream(7200)), SHOP)
 
 
-async def test_registrations_of_an_earlier_release_load_and_lose_only_ports_of_others(tmp_path):
+async def test_registrations_without_stored_permissions_load_and_lose_only_ports_of_others(tmp_path):
     state = host(tmp_path)
     await register(state, VICTIM, ALLOW_ALL, "billing's")
     await register(state, meshed("shop", 8080, Expose=exposing(9191), Upstreams=upstream(9192)), ALLOW_ALL, "shop's")
@@ -263,7 +265,7 @@ async def test_a_draining_sidecar_gives_up_a_port_that_another_service_takes_wit
     assert "is not served" not in caplog.text
 
 
-async def test_named_ports_that_an_earlier_release_stored_are_served_unless_they_are_another_services(tmp_path):
+async def test_migrated_named_ports_are_served_unless_they_are_another_services(tmp_path):
     state = host(tmp_path)
     await register(state, VICTIM, ALLOW_ALL, "billing's")
     await register(state, meshed("shop", 81) | {"Ports": named(81, 82, 8080, API_PORT)}, ALLOW_ALL, "shop's")
@@ -272,6 +274,7 @@ async def test_named_ports_that_an_earlier_release_stored_are_served_unless_they
         del stored["grant"]
         (stored["service"]["proxy"] or {}).pop("local_service_ports", None)
         path.write_text(json.dumps(stored))
+    migrate_data_dir(AgentConfig(node_name="n1", data_dir=str(tmp_path)), "id")
     state = await restarted(tmp_path)
     ports = [one.port for one in state.service("shop-sidecar-proxy").proxy.local_service_ports]
     assert ports == [81, 82, 8080, API_PORT]

@@ -191,10 +191,9 @@ def test_instances_whose_checks_warn_are_used_by_their_weight_unless_a_subset_wa
 
 
 @pytest.mark.parametrize(
-    ("balancer", "kind"), [(None, "round_robin"), ({"Policy": ""}, "round_robin"), ({"Policy": "random"}, "random")]
+    ("balancer", "kind"), [(None, "least_request"), ({"Policy": ""}, "round_robin"), ({"Policy": "random"}, "random")]
 )
-def test_round_robin_is_the_default_unless_a_resolver_overrides_it(balancer, kind):
-    """One that fails at once, as its application is down, is always the least busy one."""
+def test_least_request_is_the_default_unless_a_resolver_overrides_it(balancer, kind):
     entry = entry_of("service-resolver", "api", {"LoadBalancer": balancer} if balancer else {})
     chain = compile_chain("api", entry, datacenter="dc1")
     balancing = render(facts(upstreams={"api": UpstreamInputs(chain)})).config.outbound[0].target.load_balancing
@@ -214,6 +213,7 @@ def test_round_robin_is_the_default_unless_a_resolver_overrides_it(balancer, kin
 def test_passive_health_checks_are_on_and_follow_the_registration_or_else_the_entry(config, defaults, expected):
     """Consul has Envoy look out for outliers of every upstream; registrations are in either spelling."""
     proxy = replace(PROXY.proxy, upstreams=(Upstream("api", local_bind_port=9191, config=config),))
+    proxy = replace(proxy, config={"avoid_unhealthy_instances": False})  # otherwise Mesh has its own default
     entry = entry_of("service-defaults", "web", {"UpstreamConfig": {"Defaults": {"PassiveHealthCheck": defaults}}})
     rendered = render(facts(service=replace(PROXY, proxy=proxy), entries=entry))
     assert rendered.config.outbound[0].target.outlier == expected
