@@ -5,7 +5,7 @@ from typing import Annotated, TypedDict
 
 import msgspec
 
-from mesh.model.config_entry import PROXY_DEFAULTS
+from mesh.model.config_entry import ConfigEntry
 from mesh.model.match import RouteMatch
 from mesh.names import fold
 from mesh.proxy.description import (
@@ -125,7 +125,7 @@ def describe_routing(
     return {
         "Service": service,
         "Protocol": protocol,
-        "ProtocolSources": _sources((own.protocol.source or _mesh_wide_tcp(config),)),
+        "ProtocolSources": _sources((own.protocol.source,)),
         "CallerNamespaces": [one for one in config.caller_namespaces({service, *names}) if one],
         "Ports": named,
         "Routes": list(_routes(traced, own)) if has_http or not chain.tcp_routes else [],
@@ -264,10 +264,11 @@ def _resolver(service: ServiceConfig) -> Source | None:
     return entry_source(entry) if entry else None
 
 
-def _mesh_wide_tcp(config: TrafficConfig) -> Source | None:
-    """Return proxy-defaults if it sets `tcp`, which is the protocol of the services that have no other."""
-    entry = config.entries.get(PROXY_DEFAULTS)
-    return entry_source(entry) if entry and ProxySettings(general_config(entry)).protocol.lower() == "tcp" else None
+def with_tcp_source(routing: Routing, proxy_defaults: ConfigEntry | None) -> Routing:
+    """Name a stored proxy-defaults as the source of the protocol if it sets `tcp`. Proxies get it without that key."""
+    if proxy_defaults and ProxySettings(general_config(proxy_defaults)).protocol.lower() == "tcp":
+        return routing | {"ProtocolSources": _sources((entry_source(proxy_defaults),))}
+    return routing
 
 
 def _sources(sources: Iterable[Source | None]) -> list[ConfigSource]:

@@ -13,11 +13,12 @@ from agent.common.parsing.strict_json import Fields, MalformedJson
 from agent.host.sidecars.registered import health_of
 from agent.host.sidecars.scoped_chain import compile_in_scopes
 from agent.interfaces.analysis.located import LOOKED_AT_MAX, Located, namespaces_of
-from agent.interfaces.analysis.routing import Routing, describe_routing, destination_services
+from agent.interfaces.analysis.routing import Routing, describe_routing, destination_services, with_tcp_source
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily
 from agent.interfaces.api.service_mesh.chain_json import DiscoveryChainAnswer, chain_json
 from mesh.errors import ConfigError, InvalidRequest, Refused
+from mesh.model.config_entry import PROXY_DEFAULTS
 from mesh.model.query import GetCaRoots, GetConfigEntry, ListVirtualIps, ReadMeta, ReadOptions, ReadQuery
 from mesh.names import fold
 from mesh.traffic.graph import Overrides, compile_graph
@@ -103,7 +104,11 @@ class DiscoveryChainApi(StateFamily):
                 raise Refused(f"the routing configuration of {service} is invalid: {error}") from error
             await located.read(destination_services(found)[: max(0, LOOKED_AT_MAX - len(located.instances))])
             if located.homes == namespaces:
-                return found, metas
+                break
+        if not found["ProtocolSources"]:
+            stored = await self._agents_own.read(GetConfigEntry(*PROXY_DEFAULTS), options)
+            found = with_tcp_source(found, stored.value)
+        return found, metas
 
     async def _chain(
         self, request: ApiRequest, overrides: Overrides, service: str, options: ReadOptions
