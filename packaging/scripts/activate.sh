@@ -30,7 +30,7 @@ if is_running && ! error=$(package/bin/mesh validate /etc/mesh.d 2>&1) &&
         "Correct the files, and install the package again." >&2
     exit 1
 fi
-if is_running && ! package/bin/mesh upgrade check >&2; then
+if is_running && ! package/bin/mesh upgrade check -config-dir /etc/mesh.d >&2; then
     echo "Mesh $(cat current/VERSION) keeps running. Follow the steps above, and install the package again." >&2
     exit 1
 fi

@@ -4,16 +4,15 @@ import http.client
 import json
 import re
 import ssl
-import threading
 import time
-from collections import Counter
 from concurrent.futures import ThreadPoolExecutor
-from contextlib import closing, contextmanager
+from contextlib import closing
 from functools import partial
 
 import pytest
 
 from tests.packages.machines import DEADLINE_S, machines
+from tests.packages.repeated_calls import get, repeating
 from tests.support.agents.processes import wait_until
 
 SERVERS, HOSTS = ("server1", "server2", "server3"), ("host1", "host2", "host3")
@@ -39,40 +38,6 @@ class Cluster(dict):
         output = re.sub(r"\(Reading database.*\n", "", output)
         print(f"{name}$ {command}\n{output}\n[{time.monotonic() - began:.1f} s]\n")
         return output
-
-
-@contextmanager
-def repeating(*actions):
-    """Repeat each action in a thread while the block runs. Yield the counts of their results."""
-    results, stop = Counter(), threading.Event()
-    lock = threading.Lock()
-
-    def repeat(action):
-        while not stop.wait(0.02):
-            result = action()
-            with lock:
-                results[result] += 1
-
-    with ThreadPoolExecutor(len(actions)) as pool:
-        threads = [pool.submit(repeat, action) for action in actions]
-        try:
-            yield results
-        finally:
-            stop.set()
-    for thread in threads:
-        thread.result()
-
-
-def get(machine, connection, path="/"):
-    """Send one request from a host. Return the status and the body, or the error."""
-    try:
-        with machine.network.entered():
-            connection.request("GET", path)
-            response = connection.getresponse()
-            return response.status, response.read().decode()
-    except (OSError, http.client.HTTPException) as error:
-        connection.close()
-        return type(error).__name__, ""
 
 
 def prepare(cluster):

@@ -10,20 +10,19 @@ from pathlib import Path
 
 import pytest
 
-from agent.system.built import VERSION
+from agent.upgrade.change import RELEASE
 from mesh.agent_levels import PREVIOUS
 from tests.packages.machines import COMPOSE_ROOT, DEADLINE_S, machines
-from tests.packages.test_cluster import get, repeating
-from tests.packages.test_long_sessions import WEBSOCKETS, assert_open, set_up
+from tests.packages.repeated_calls import get, repeating
+from tests.packages.session_hosts import WEBSOCKETS, assert_open, set_up
 from tests.packages.twin.deployment import released_deb
-from tests.packages.workload_hosts import GRPC, INSTALL, PREVIOUS_RELEASE, workload_hosts
+from tests.packages.workload_hosts import GRPC, INSTALL, PREVIOUS_RELEASE, START_ACCEPTING, workload_hosts
 from tests.support.agents.processes import wait_until
 from tests.tools.record_release import RELEASES
 
 pytestmark = pytest.mark.turn(1, of=3)
 
 INSTALL_PREVIOUS = "dpkg --install previous.deb"
-CURRENT = VERSION.partition(".dev")[0]
 RUNNING = "readlink /usr/lib/mesh/current && systemctl show -P MainPID mesh mesh-workloads"
 
 
@@ -67,7 +66,7 @@ def test_an_upgrade_and_a_clients_rollback_fail_no_call_and_close_no_connection(
     assert_open(client, 6)
     with repeating(partial(call, server), partial(call, client)) as results:
         for host in (server, client):
-            install(host, INSTALL, CURRENT)
+            install(host, INSTALL, RELEASE)
             assert_open(client, 6)
         client.require("touch /srv/app/start-new")  # the rollback also meets connections of this release's workers
         assert_open(client, 12)
@@ -85,5 +84,5 @@ def test_the_package_stops_before_it_activates_beside_an_agent_that_is_too_old()
         assert PREVIOUS.name in output
         assert "keeps running" in output
         assert host.require(RUNNING) == before
-        host.require("systemctl stop mesh && dpkg --configure --pending && systemctl start mesh")
-        host.eventually("mesh members", CURRENT)
+        host.require(f"systemctl stop mesh && dpkg --configure --pending && {START_ACCEPTING}")
+        host.eventually("mesh members", RELEASE)

@@ -19,14 +19,16 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from agent.upgrade.change import RELEASE
 from tests.packages.machines import ROOT, SOURCES, WORKLOADS_ROOT, Machine, machines
 from tests.tools.record_release import RELEASES, checkout, run_in_release
 
 INSTALL = "dpkg --install /packages/mesh_*.deb"  # also an upgrade, to the same version
 PREVIOUS_RELEASE = RELEASES[-1]  # the only one from which a running agent upgrades
+START_ACCEPTING = f"systemctl set-environment MESH_ACCEPT_UPGRADE={RELEASE} && systemctl start mesh"
 # The files of any release open after this. The containers and units keep running, but the agent and its workers end.
 INSTALL_STOPPED = f"""systemctl stop mesh && (systemctl kill mesh; true) &&
-while pgrep --uid mesh >/dev/null; do sleep 0.2; done && {INSTALL} && systemctl start mesh"""
+while pgrep --uid mesh >/dev/null; do sleep 0.2; done && {INSTALL} && {START_ACCEPTING}"""
 RCLONE = "install /opt/sources/.tools/rclone/bin/rclone /usr/bin"
 RECEIVER = "touch /srv/received && systemd-run python3 /opt/sources/tests/packages/receiver.py"  # at port 7000
 PODMAN = "podman run --ulimit nofile=1024 --ulimit nproc=1024 --pids-limit 0"  # the hosts are containers too

@@ -3,7 +3,9 @@
 from collections.abc import Iterator
 from contextlib import suppress
 from pathlib import Path
-from typing import Any, Final, NamedTuple
+from typing import Any, Final
+
+import msgspec
 
 from agent.integrations.workloads.container import Record
 from agent.integrations.workloads.engine import IMAGE_LABELS_FILE, Details, decode, docker_details
@@ -17,7 +19,7 @@ _DOCKER_ROOT: Final = "var/lib/docker"
 _PODMAN_FOLDERS: Final = "var/lib/containers/storage/*-containers/*/userdata"
 
 
-class DockerContainer(NamedTuple):
+class DockerContainer(msgspec.Struct, frozen=True, kw_only=True):
     """A Docker container that has started in the mesh. It may be stopped."""
 
     folder: Path
@@ -55,7 +57,7 @@ class HostFiles:
                 of_image = decode((folder / IMAGE_LABELS_FILE).read_bytes(), dict[str, str])
                 details = docker_details(folder)
                 labels = parse_labels(operator_labels(details.config.labels or {}, of_image))
-                yield DockerContainer(folder, details, details.with_ports(labels))
+                yield DockerContainer(folder=folder, details=details, labels=details.with_ports(labels))
 
 
 def _json_files(folder: Path, as_type: type) -> Iterator[tuple[Path, Json]]:

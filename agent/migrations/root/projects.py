@@ -32,11 +32,11 @@ def _with_definitions(project: AddedProject, containers: Sequence[DockerContaine
     """Define the services by their containers. As in 0.6.0, no alias is newer than another."""
     result = project.with_containers(
         Deployed(
-            compose_service=(details.config.labels or {}).get(COMPOSE_SERVICE, ""),
-            labels=labels,
-            created_at=details.created.timestamp(),
+            compose_service=(container.details.config.labels or {}).get(COMPOSE_SERVICE, ""),
+            labels=container.labels,
+            created_at=container.details.created.timestamp(),
         )
-        for _, details, labels in containers
+        for container in containers
     )
     definitions = {name: replace(definition, alias_versions={}) for name, definition in result.definitions.items()}
     return replace(
