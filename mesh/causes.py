@@ -21,7 +21,6 @@ class Cause(StrEnum):
     JWKS_FETCH = auto()
     NO_ENVOY = auto()
     NO_VIRTUAL_IP = auto()
-    ORIGINATION_BYPASSED = auto()  # reported by agents of 0.7.0
     PORT_IN_USE = auto()
     REMOTE_UPSTREAM = auto()
     REVOKED = auto()
@@ -36,7 +35,6 @@ class Cause(StrEnum):
     WAN_PORT = auto()
     WRONG_DATACENTER = auto()
     # Of another datacenter
-    EARLIER_RELEASE = auto()
     SPLIT_DATACENTER = auto()
     # Of a note about a resource
     NO_EFFECT = auto()

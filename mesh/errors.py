@@ -212,7 +212,7 @@ class OverBudget(LimitExceeded):
     The read was not executed. The caller can retry it after `retry_after_s` seconds.
     """
 
-    # Do not reword: an RPC failure has no field for the delay, so agents read it from this text.
+    # Do not reword: the agents of PREVIOUS read the delay from this text.
     TEXT = "the agent is overloaded and this caller's costly reads have used their share of CPU time; retry in "
 
     def __init__(self, retry_after_s: int) -> None:

@@ -25,7 +25,7 @@ WAIT_S_MAX: Final = 300.0
 FAULTS_MAX: Final = 20  # that one host reports
 _WRITES_TO_TRAFFIC: Final[tuple[Resource, ...]] = ("service", "intention", "node", "mesh", "operator", "peering", "acl")
 
-HostState = Literal["lagging", "rejected", "too old", "down"]
+HostState = Literal["lagging", "rejected", "down"]
 
 
 class UnconfirmedHost(msgspec.Struct, frozen=True, kw_only=True):

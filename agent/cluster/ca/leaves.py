@@ -599,36 +599,32 @@ class LeafManager:
         Return None if the CA does not grant the namespace and the current leaf is still the best one available.
         """
         wanted = declaration.namespace, declaration.service_account
-        reason, issued = subject_problem(*wanted), None
-        if not reason:
+        if not (reason := subject_problem(*wanted)):
             try:
                 issued = await self._backend.on_behalf(declaration.token).sign_leaf(csr_der, *wanted)
             except _DENIALS as error:
                 reason = str(error)
-        if not reason:
-            entry.unverified, entry.denials = "", 0
-            return issued
+            else:
+                entry.unverified, entry.denials = "", 0
+                return issued
         problem = Caused(f"the CA does not issue a certificate with {declaration}: {reason}", Cause.CERTIFICATE_DENIED)
         if problem != entry.unverified:
             _LOG.warning("service %s: %s", entry.service, problem)
         entry.unverified, entry.denials = problem, entry.denials + 1
-        if self._should_keep(entry, can_mark=issued is None):
+        if self._should_keep(entry):
             entry.retry_at = trio.current_time() + self._unverified_pause_s(entry)
             return None
-        return issued or await self._request_signature(entry, csr_der, UNVERIFIED)
+        return await self._request_signature(entry, csr_der, UNVERIFIED)
 
-    def _should_keep(self, entry: _Entry, *, can_mark: bool) -> bool:
-        """Return True if the current leaf should be kept rather than replaced by one without the namespace.
-
-        `can_mark` is false if the servers are too old to mark a namespace as unverified.
-        """
+    def _should_keep(self, entry: _Entry) -> bool:
+        """Return True if the current leaf should be kept rather than replaced by one without the namespace."""
         if entry.leaf is None or self._is_revoked(entry):
             return False
         issued, now_s = entry.leaf.issued, self._unix_time_s()
         used = (now_s - issued.valid_after_s) / regular_life_s(issued)
         if entry.is_verified:
             return 0.0 <= used < VERIFIED_UNTIL and self._is_trusted(issued)
-        is_marked = stated_in(issued)[0] == UNVERIFIED or not can_mark
+        is_marked = stated_in(issued)[0] == UNVERIFIED
         is_young = issued.valid_after_s <= now_s < renewal_window_s(issued, OUTAGE_S)[0]
         return is_marked and is_young and not is_outdated(issued, self._roots)
 

@@ -66,8 +66,6 @@ class ServerMember(msgspec.Struct, frozen=True):
     pin: str = ""  # see PIN_TAG
     intention_policy: IntentionAction | None = None  # the default intention policy in its configuration
     is_replica: bool = False  # configured as a read replica
-    supports_replicas: bool = False
-    has_subscriptions: bool = False
     peering_port: int = 0  # 0 while it does not listen for peers
     oldest_level: int = 0  # see OLDEST_TAG; 0 if it does not report one
     external_address: Address | None = None  # see EXTERNAL_TAG
@@ -125,12 +123,6 @@ def release_problem(name: str, tags: Mapping[str, str]) -> str:
     release = f"Mesh {tags[VERSION_TAG]}" if VERSION_TAG in tags else f"a release before {PREVIOUS.name}"
     text = f"{name} runs {release}, which is too old for Mesh {VERSION}; install {PREVIOUS.name} on it first"
     return Caused(text, Cause.JOIN_REJECTED)
-
-
-def is_below(level: int, tags: Mapping[str, str] | None) -> bool:
-    """Return whether the tags are those of a Mesh agent below this level. A node that is no member has None."""
-    own = agent_level(tags or {})
-    return own is not None and own < level
 
 
 def _common_tags(datacenter: str, node_id: str, build: str) -> dict[str, str]:
@@ -193,8 +185,6 @@ def parse_server(member: Member, datacenter: str) -> ServerMember | None:
         pin=tags.get(PIN_TAG, ""),
         intention_policy=own_intention_policy(tags),
         is_replica=tags.get(REPLICA_TAG) == "1",
-        supports_replicas=tags.get(REPLICA_SUPPORT_TAG) == "1",
-        has_subscriptions=tags.get(SUBSCRIPTIONS_TAG) == "1",
         peering_port=peering_port if (peering_port := _number(tags.get(PEERING_PORT_TAG, ""))) < 65536 else 0,
         oldest_level=_number(tags.get(OLDEST_TAG, "")),
         external_address=split_address(tags.get(EXTERNAL_TAG, "")),

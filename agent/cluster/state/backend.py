@@ -81,7 +81,7 @@ class Backend(Protocol):
     ) -> IssuedLeaf:
         """Have the leader sign the CSR of a leaf certificate, and return the certificate.
 
-        The certificate states `namespace` and `service_account`, unless a server on the way is too old for that.
+        The certificate states `namespace` and `service_account`.
         The same applies to `with_dns_names`, which adds the host names in the config entry of a gateway of that name.
         Raises Refused for an invalid CSR, LimitExceeded above the CA's rate limit, and NoLeader or Unreachable if the
         leader cannot be reached.

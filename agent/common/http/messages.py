@@ -13,10 +13,9 @@ import msgspec
 from agent.common.http.body_types import check_body
 from agent.common.http.large_body import LargeBody
 from agent.common.http.params import Params
-from agent.common.parsing.error_texts import code_of_text
 from agent.common.parsing.strict_json import DOCUMENT_VALUES_MAX, decode
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
-from mesh.errors import InvalidRequest, MeshError, Refused, UnknownDatacenter
+from mesh.errors import Code, InvalidRequest, MeshError, Refused, UnknownDatacenter
 from mesh.http.head import Headers
 from mesh.model.command import CommandResult, Rejected
 from mesh.model.query import Consistency, ReadMeta, ReadOptions
@@ -225,5 +224,5 @@ def require_applied(result: CommandResult, *, prefix: str = "") -> bool:
     If the state machine rejected the write, raise Refused. The message is `prefix` followed by the reason.
     """
     if isinstance(result, Rejected):
-        raise Refused(prefix + result.reason, code=result.code or code_of_text(result.reason))
+        raise Refused(prefix + result.reason, code=result.code or Code.OTHER)
     return result.ok

@@ -672,7 +672,7 @@ class BackupStatus(msgspec.Struct, frozen=True):
     succeeded_at_s: float = 0.0
     failed_at_s: float = 0.0
     error: str = ""
-    key_state: str = ""  # of the recovery key: none, unconfirmed or confirmed; "" while a server is too old for one
+    key_state: str = ""  # of the recovery key: none, unconfirmed or confirmed
     copy: BackupCopyStatus | None = None  # None without a copy command
 
 
@@ -1013,7 +1013,6 @@ class AgentTlsReport(msgspec.Struct, frozen=True, kw_only=True):
     knows_gossip_key: tuple[str, ...] = ()
     # The limits of the revocations of service certificates.
     revocation_gaps: tuple[str, ...] = ()
-    revoked_in_use: tuple[str, ...] = ()
     outage_warnings: tuple[str, ...] = ()
 
     def __repr__(self) -> str:  # omits the token
@@ -1364,15 +1363,11 @@ class LearnCall(LeaderCall[None], frozen=True, kw_only=True, tag="learn"):
 
 
 class ClusterProxies(msgspec.Struct, frozen=True):
-    """The proxies by node, and the age in seconds of each live agent that gets no updates.
-
-    `untracked_agents` are the live agents for which that is unknown, because they or a server run an earlier release.
-    """
+    """The proxies by node, and the age in seconds of each live agent that gets no updates."""
 
     nodes: tuple[NodeProxies, ...]
     stale_agents: dict[str, float]
     is_filtered: bool = False
-    untracked_agents: tuple[str, ...] = ()
 
 
 class ProxyStatusCall(LeaderCall[ClusterProxies], frozen=True, tag="proxy_status"):

@@ -30,8 +30,9 @@ _ERRORS: dict[str, type[MeshError]] = {
 def error_to_failure(request_id: int, error: MeshError) -> Failure:
     """Return the RPC Failure message that reports `error` to the caller of the request `request_id`."""
     leader_id = error.leader_id if isinstance(error, NotLeader) else None
-    kind = LimitExceeded if isinstance(error, OverBudget) else type(error)  # its text has the delay
-    return Failure(request_id, kind.__name__, str(error), leader_id, error.code)
+    if isinstance(error, OverBudget):  # the agents of PREVIOUS know it only by this kind and its text
+        return Failure(request_id, LimitExceeded.__name__, str(error), None, error.code, error.retry_after_s)
+    return Failure(request_id, type(error).__name__, str(error), leader_id, error.code)
 
 
 def failure_to_error(failure: Failure, server: str) -> MeshError:
@@ -44,7 +45,7 @@ def failure_to_error(failure: Failure, server: str) -> MeshError:
     if failure.kind == ProtocolError.__name__:  # a server of this release can decode every request
         text = f"the server at {server} runs an older version of Mesh, which does not know this request"
         return MeshError(f"{text}: upgrade it, then try again ({failure.text})", code=Code.SERVER_TOO_OLD)
-    if failure.kind == LimitExceeded.__name__ and (delay_s := retry_after_s(failure.text)) is not None:
+    if failure.kind == LimitExceeded.__name__ and (delay_s := failure.retry_after_s or retry_after_s(failure.text)):
         return OverBudget(delay_s)
     error = _ERRORS.get(failure.kind, MeshError)(failure.text)
     if failure.code != Code.OTHER:

@@ -104,7 +104,7 @@ class Failure(msgspec.Struct, frozen=True, tag="failure", array_like=True):
     """The error response to an RPC call.
 
     `kind` is the name of an exception class in `mesh.errors`, and `text` is its message. `leader_id` is set only for
-    NotLeader.
+    NotLeader, and `retry_after_s` only for OverBudget.
     """
 
     request_id: int
@@ -112,6 +112,7 @@ class Failure(msgspec.Struct, frozen=True, tag="failure", array_like=True):
     text: str
     leader_id: str | None = None
     code: str = Code.OTHER
+    retry_after_s: int = 0
 
 
 class Hello(msgspec.Struct, frozen=True, tag="hello", array_like=True):

@@ -121,10 +121,6 @@ class RaftTransport:
             link.clear()  # queued messages are stale, and Raft retransmits what it still needs
             await backoff.sleep()
 
-    def is_encrypted(self) -> bool:
-        """Return whether all open connections use TLS."""
-        return not any(link.is_open and link.dialled is None for link in self._links.values())
-
     def _recheck_connections(self) -> None:
         """Mark connections for replacement if their TLS settings are out of date."""
         for peer_id, link in self._links.items():

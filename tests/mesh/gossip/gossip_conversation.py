@@ -53,7 +53,12 @@ class Conversation:
     """A node called "me" at 10.0.0.1 and the peers b, c, d ... at 10.0.0.<code of their letter>."""
 
     def __init__(
-        self, *peers: str, name: str = "me", config: GossipConfig = LAN, admit: AdmissionRule = admit_all
+        self,
+        *peers: str,
+        name: str = "me",
+        config: GossipConfig = LAN,
+        admit: AdmissionRule = admit_all,
+        admit_member: AdmissionRule = admit_all,
     ) -> None:
         self.now = 100.0
         self.node = GossipNode(
@@ -65,6 +70,7 @@ class Conversation:
             keyring=None,
             rng=random.Random(1),
             admit=admit,
+            admit_member=admit_member,
         )
         self.node.start(self.now)
         for peer in peers:

@@ -10,7 +10,6 @@ from agent.cluster.state.backend import Backend
 from agent.common.definitions.acl_import import BATCH_FIELDS, ExistingObjects, read_imported
 from agent.common.http.permission import by_agent
 from agent.common.http.request import ApiRequest, ApiResponse, json_response
-from agent.common.parsing.error_texts import NOT_UPDATABLE
 from agent.common.parsing.strict_json import Fields, MalformedJson
 from agent.interfaces.api.acl.family import AclFamily
 from agent.interfaces.api.common.endpoints import route
@@ -199,7 +198,7 @@ def _require_same_identity(old: AclRow | None, new: AclRow) -> None:
 
 
 def _not_updatable(cause: str) -> Refused:
-    return Refused(f"{NOT_UPDATABLE}, because {cause}", code=Code.NOT_UPDATABLE)
+    return Refused(f"the stored object must be deleted first, because {cause}", code=Code.NOT_UPDATABLE)
 
 
 def _access_fields(token: AclToken) -> tuple[object, ...]:

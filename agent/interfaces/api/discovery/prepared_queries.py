@@ -18,7 +18,6 @@ from agent.common.http.request import (
     json_response,
     require_applied,
 )
-from agent.common.parsing.error_texts import query_rejection
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
@@ -27,7 +26,7 @@ from agent.interfaces.api.common.json_forms import prepared_query_json, service_
 from agent.interfaces.api.query_descriptions import FLAG
 from agent.system.runtime import Runtime
 from mesh.acl.secrets import HIDDEN
-from mesh.errors import InvalidRequest, Refused
+from mesh.errors import Code, InvalidRequest, Refused
 from mesh.model.command import PreparedQueryDelete, PreparedQuerySet, Rejected
 from mesh.model.duration import without_days
 from mesh.model.peering import is_peer_name
@@ -163,7 +162,7 @@ class PreparedQueriesApi(StateFamily):
         require_affordable(command.query)
         result = await self._backend(request).apply(command)
         if isinstance(result, Rejected):
-            raise Refused(query_rejection(result.reason, result.code))
+            raise Refused(_rejection_text(result))
 
     @route(
         "GET /v1/query/:query/explain",
@@ -306,3 +305,11 @@ def query_definition(body: object) -> PreparedQuery:
         ),
         dns_ttl=without_days(Fields(fields.raw("DNS"), ("TTL",), where="DNS").text("TTL")),
     )
+
+
+def _rejection_text(result: Rejected) -> str:
+    """Return Consul's message for a rejected prepared query."""
+    if result.code in (Code.INVALID_QUERY, Code.QUERY_NOT_FOUND):  # Consul detects these before the Raft write
+        return result.reason
+    stage = "failed compiling template: " if result.code == Code.INVALID_TEMPLATE else ""
+    return f"raft apply failed: {stage}{result.reason}"

@@ -58,7 +58,6 @@ def test_a_code_of_a_later_release_gets_no_hint():
         ("GET", "/v1/config/service-defaults/web", None, Code.ENTRY_NOT_FOUND),
         ("GET", "/v1/config/typo", None, Code.UNKNOWN_KIND),
         ("PUT", "/v1/config", {"Kind": "typo"}, Code.UNKNOWN_KIND),
-        ("GET", "/v1/resources/VirtualService/default/web", None, Code.RESOURCE_NOT_FOUND),
         ("PUT", "/v1/kv/a?acquire=00000000-0000-0000-0000-000000000001", None, Code.INVALID_SESSION),
         ("PUT", "/v1/session/create", {"Typo": 1}, Code.UNKNOWN_FIELD),
         ("PUT", "/v1/txn", [{"Typo": 1}], Code.UNKNOWN_FIELD),
@@ -70,8 +69,12 @@ async def test_a_response_has_the_code_that_its_text_implies_without_one(api, me
     assert (response.headers[CODE_HEADER], code_of_text(response.text)) == (code, code)
 
 
+async def test_a_missing_resource_has_its_code(api):
+    response = await api.http.get("/v1/resources/VirtualService/default/web")
+    assert response.headers[CODE_HEADER] == Code.RESOURCE_NOT_FOUND
+
+
 async def test_a_conflict_has_the_position_of_the_resource_that_causes_it(api):
     response = await api.http.put("/v1/resources", content=ROUTES)
     assert (response.status_code, response.headers[POSITION_HEADER]) == (400, "10:1")
-    for headers in (response.headers, ()):
-        assert raised_in_a_command(400, response.text, headers).position == Position(10)
+    assert raised_in_a_command(400, response.text, response.headers).position == Position(10)
