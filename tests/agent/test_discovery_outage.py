@@ -241,12 +241,12 @@ async def test_reads_that_need_a_server_still_fail(autojump_clock, world):
     assert "outage tolerance" in (await client.get(DB)).text
 
 
-async def test_without_the_setting_nothing_is_stored_or_answered(autojump_clock, world):
+async def test_with_the_setting_off_nothing_is_stored_or_answered(autojump_clock, world):
     client = await world.start()
     await client.get(DB)
     await trio.sleep(3)
     assert (client.folder / FILE).exists()
-    client.settings["dns"] = DnsSettings()
+    client.settings["dns"] = DnsSettings(use_cache=False)
     await client.put("/v1/agent/reload")
     await client.get(DB)
     await world.lose_server()
@@ -434,8 +434,8 @@ async def test_a_server_that_restarts_without_a_leader_still_enforces_acls(autoj
     assert ids(await survivor.get(DB)) == ["own", "primary"]
 
 
-async def test_max_stale_limits_a_servers_lag_and_not_the_cache_of_dns(autojump_clock, world):
-    client = await world.start(has_acls=False, max_stale_s=5.0)
+async def test_max_stale_limits_a_servers_lag_and_not_an_explicit_cache_of_dns(autojump_clock, world):
+    client = await world.start(has_acls=False, max_stale_s=5.0, sets_use_cache=True)
     assert await client.resolve("db.service") == len(ids(await client.get(DB + "?cached&max_stale=5s"))) == 2
     await world.lose_server(30)
     assert await client.resolve("db.service") == 2
@@ -444,7 +444,7 @@ async def test_max_stale_limits_a_servers_lag_and_not_the_cache_of_dns(autojump_
 
 @pytest.mark.parametrize("settings", [{}, {"allow_stale": False}, {"max_stale_s": 5.0}])
 async def test_repeated_dns_queries_cost_no_call_to_a_server(autojump_clock, world, monkeypatch, settings):
-    client = await world.start(**settings)
+    client = await world.start(**settings, sets_use_cache=bool(settings))
     for _ in range(3):
         await client.resolve("primary.db.service")
         await trio.sleep(1)

@@ -100,7 +100,6 @@ _CAUSE_PATTERNS: Final = {
     Cause.GOSSIP_KEY: "decrypt|encrypt",
     Cause.WRONG_DATACENTER: "wrong datacenter",
     Cause.WAN_PORT: "WAN pool",
-    Cause.EARLIER_RELEASE: "earlier release",
     Cause.SPLIT_DATACENTER: "different clusters",
     Cause.NO_EFFECT: "no effect",
 }

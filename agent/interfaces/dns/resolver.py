@@ -183,10 +183,14 @@ class Resolver:
 
         async def ask_servers(query: ReadQuery[object], options: ReadOptions) -> Answer[object]:
             # The entries of `?cached` serve the reads that no subscription may serve, and tokens that are not stored.
-            # They can be behind the servers, so only an explicit `use_cache` selects them.
-            cache = self._cache if self._settings.sets_use_cache else None
-            if cache is not None and (not allows_stale(options) or cache.rights(lookup) is None):
-                return await cache.read_cached(query, options, token)
+            # An entry can be behind the servers, so by default it answers only while the host is cut off.
+            cache, is_explicit = self._cache, self._settings.sets_use_cache
+            if cache is not None and (cache.rights(lookup) is None if allows_stale(options) else is_explicit):
+                answer, use = await cache.read_cached(query, options, token)
+                is_fresh = use is None or not use.is_hit
+                is_allowed = cache.contact.is_cut_off and (use is None or use.age_s <= lookup.max_age_s)
+                if is_explicit or is_fresh or is_allowed:
+                    return answer, use
             return await backend.read(query, options), None
 
         async def read(query: ReadQuery[object]) -> object:
