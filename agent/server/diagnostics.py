@@ -32,7 +32,7 @@ class Diagnostics:
         servers: ServerList,
         pool: RpcPool,
         own: Callable[[], ServerDiagnostics],
-        stream_ages_s: Callable[[], dict[str, float]] = dict,
+        stream_ages_s: Callable[[], dict[str, float]],
     ) -> None:
         """Create the handler. `own` returns the report of this server, whose ID is `node_id`."""
         self._stream_ages_s = stream_ages_s

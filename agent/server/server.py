@@ -846,7 +846,7 @@ def add_replication(
     state: LocalState,
     backend: ServerBackend,
     duties: LeaderDuties,
-    tokens: AclReplicator | None = None,
+    tokens: AclReplicator,
 ) -> None:
     """Register the RPC handlers, the leader's task and the gauges for the replication of config entries."""
     store, watches, reads, writes, guard = state

@@ -81,7 +81,7 @@ class ServerTokens:
         reads: LocalReads,
         writes: LocalWrites,
         backend: Callable[[], ServerBackend],
-        is_time_certain: Callable[[], bool] = lambda: True,
+        is_time_certain: Callable[[], bool],
     ) -> None:
         """Create the components. `backend` is a callable because the backend is created later."""
         own, primary = config.datacenter, config.token_datacenter

@@ -72,7 +72,7 @@ class LocalTrust(RemoteTrust):
         saved: AgentRoot | None,
         given: Callable[[], tuple[str, ...]],
         unix_time_s: Callable[[], float],
-        has_leader: Callable[[], bool] = lambda: True,
+        has_leader: Callable[[], bool],
     ) -> None:
         """Create the source. `saved` is the agent CA's root and key from this server's identity file, or None.
 

@@ -52,7 +52,7 @@ class ServiceAddresses(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 class AddressedService(VirtualIp, frozen=True):
-    """A service's virtual IPs and its other addresses. `addresses` is None if the server is too old to report them."""
+    """A service's virtual IPs and its other addresses. `addresses` is None if they are unknown."""
 
     addresses: ServiceAddresses | None = None
 

@@ -85,14 +85,14 @@ class CertificateIssuing:
         watches: Watches,
         apply: Callable[[Command], Awaitable[CommandResult]],
         unix_time_s: Callable[[], float],
-        settings: AcmeSettings | None = None,
+        settings: AcmeSettings,
     ) -> None:
         self._store = store
         self._watches = watches
         self._apply = apply
         self._unix_time_s = unix_time_s
         self._accounts: dict[str, Account] = {}  # by private key
-        self._settings = settings or AcmeSettings()
+        self._settings = settings
         self._dns = DnsSolving(self._settings, self._secret_value)
         self._occupied: set[object] = set()
         self._once = OnceLog(_LOG)

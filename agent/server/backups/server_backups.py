@@ -1,7 +1,6 @@
 """Assembly of a server's backups: downloads through the API, and the schedule."""
 
 from collections.abc import Callable, Iterable
-from functools import partial
 from pathlib import Path
 from typing import Protocol
 
@@ -18,7 +17,6 @@ from agent.server.backups.schedule import ScheduledBackups
 from agent.server.raft.driver import RaftDriver
 from agent.server.raft.leadership import Leadership
 from agent.system.runtime import Runtime
-from mesh.state.snapshot import capture
 from mesh.state.store import Store
 
 
@@ -43,13 +41,13 @@ class ServerBackups:
         *,
         leadership: Leadership,
         node_id: str,
-        sealing: Sealing | None = None,
+        sealing: Sealing,
     ) -> None:
         self._config = config
         self._store = store
         self.archives = Archives(
             raft,
-            partial(capture, store, as_backup=True) if sealing is None else sealing.capture,
+            sealing.capture,
             runtime,
             datacenter=config.datacenter,
             folder=config.data_dir or None,
@@ -66,7 +64,7 @@ class ServerBackups:
                 series=self._series,
                 capture=self.archives.capture_as_leader,
                 unix_time_s=runtime.unix_time_s,
-                trust=tuple if sealing is None else sealing.trust,
+                trust=sealing.trust,
                 recovery_key=lambda: key.secret if (key := store.agent_tls.recovery_key) else "",
                 on_newest=self._copies.offer,
             )

@@ -137,7 +137,7 @@ class AgentAuthority:
         server_addresses: Callable[[], Sequence[str]],
         renew_services: Callable[[RenewServicesRoot], Awaitable[None]],
         port: PortTls,
-        owners: Callable[[], NameOwners] | None = None,
+        owners: Callable[[], NameOwners],
     ) -> None:
         """Create the CA.
 
@@ -300,7 +300,7 @@ class AgentAuthority:
             raise Refused(f"{NAMES_MAX} node names were certified within 30 days, which is the limit; reuse a name")
         if call.token_id:
             await self._spend(call, pin)
-        if self._owners and not may_replace and (former is None or former.pin != pin):
+        if not may_replace and (former is None or former.pin != pin):
             await self._owners().clear(call.node)  # a name that has become free is no way to a former host's services
             if former is None:
                 self._owners().note_new_agent(call.node)
@@ -309,8 +309,7 @@ class AgentAuthority:
             if former is not None:
                 await self._set_key(former)
             raise Refused(problem)
-        if self._owners:
-            await self._owners().admit(call.node, services)
+        await self._owners().admit(call.node, services)
 
     def _has_expired_key(self) -> bool:
         return next(iter(self._store.agent_keys.rows.values())).expires_at_s < self._runtime.unix_time_s()
@@ -587,8 +586,7 @@ class AgentAuthority:
             await self._apply(Deregister(node))
         if tokens := (*tokens_of_node(self._store.acl, node), *tokens_of_host(self._store.acl, node)):
             await self._apply(AclDelete("token", tokens))
-        if self._owners:
-            await self._owners().clear(node, is_revoked=True)
+        await self._owners().clear(node, is_revoked=True)
 
     async def _mark_compromised(self, node: str) -> None:
         """Record the key that signed a revoked node's service certificates, and the gossip key that it has."""

@@ -135,9 +135,9 @@ class ServerBackend(RpcBackend):
         metrics: Metrics,
         guard: Guard,
         wan_addresses: bool,
-        node: str = "",
-        open_requests: OpenRequests | None = None,
-        overload: OverloadProtection | None = None,
+        node: str,
+        open_requests: OpenRequests,
+        overload: OverloadProtection,
     ) -> None:
         """Create the backend.
 
@@ -415,7 +415,7 @@ class ServerBackend(RpcBackend):
     async def _handle_call(self, call: Call[object]) -> bytes:
         if isinstance(call, ReadCall) and call.part.result_id:
             # The read was counted and authorized with its first part.
-            return await self._admit_read(call, partial(self._read_on, call, call.part))
+            return await self._overload.serve(call, partial(self._read_on, call, call.part))
         self._limits.check_call(call)
         match call:
             case ApplyCall(command) if writer_of(command) == "leader":
@@ -429,13 +429,10 @@ class ServerBackend(RpcBackend):
                 return encode_result(call, await self._apply(call))
             case ReadCall():
                 self._metrics.count("consul.rpc.query")
-                return await self._admit_read(call, partial(self._read_for, call))
+                return await self._overload.serve(call, partial(self._read_for, call))
             case ElsewhereCall():
                 return await self._pass_on(call)
         return encode_result(call, await self.ask(call))
-
-    def _admit_read(self, call: ReadCall, read: Callable[[], Awaitable[bytes]]) -> Awaitable[bytes]:
-        return read() if self._overload is None else self._overload.serve(call, read)
 
     async def _read_for(self, call: ReadCall) -> bytes:
         """Run a query that another agent has sent, and return the encoded result or its first part.
@@ -461,7 +458,7 @@ class ServerBackend(RpcBackend):
 
             return await self._leader.hold(attempt, forwarded=call.forwarded, is_blocking=options.min_index > 0)
 
-        if self._open_requests is None or principal.token is None or not call.options.min_index:
+        if principal.token is None or not call.options.min_index:
             return await read(call.options.wait_s)
         return await self._open_requests.block(principal.token, min(call.options.wait_s, WAIT_S_MAX), read)
 
