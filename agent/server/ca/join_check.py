@@ -40,7 +40,7 @@ def shared_settings(config: AgentConfig) -> dict[str, object]:
 
 def host_settings(config: AgentConfig) -> dict[str, object]:
     """Return the configuration keys that every new host takes over from this server."""
-    return {"dns_config": {"use_cache": True}} if config.dns.use_cache else {}
+    return {"dns_config": {"use_cache": config.dns.use_cache}} if config.dns.sets_use_cache else {}
 
 
 class JoinChecker:

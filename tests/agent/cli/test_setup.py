@@ -74,12 +74,13 @@ def test_a_new_server_gets_the_leaders_policies_and_no_others(tmp_path, leaders)
     assert new.acl == leader.acl
 
 
-@pytest.mark.parametrize("leaders", [FIRST_SERVER, SERVER])
-def test_the_hosts_of_every_cluster_cache_lookups_by_default(tmp_path, leaders):
-    leader, own = configuration(tmp_path, leaders), {"dns_config": {"only_passing": True}}
+@pytest.mark.parametrize("given", [{}, {"use_cache": True}, {"use_cache": False}])
+def test_new_hosts_take_over_use_cache_only_if_the_operator_has_set_it(tmp_path, given):
+    leader, own = configuration(tmp_path, SERVER | {"dns_config": given}), {"dns_config": {"only_passing": True}}
     for settings in (shared_settings(leader), host_settings(leader)):
         dns = configuration(tmp_path, SERVER | settings, own).dns
-        assert (dns.use_cache, dns.only_passing) == (True, True)
+        assert (dns.use_cache, dns.only_passing) == (given.get("use_cache", True), True)
+        assert dns.sets_use_cache == bool(given)
 
 
 def test_removing_a_join_token_needs_no_restart(tmp_path):

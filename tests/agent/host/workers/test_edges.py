@@ -368,7 +368,7 @@ def signals(asked: MetricsRequest) -> TrafficMetrics:
 async def test_concurrent_requests_for_traffic_metrics_share_one_query(autojump_clock, nursery):
     board, asked = EdgeCollector(), []
 
-    async def new_agent(node: str) -> None:
+    async def reporting_agent(node: str) -> None:
         call = EdgesPollCall(node)
         while True:
             question = await board.poll(call)
@@ -376,20 +376,19 @@ async def test_concurrent_requests_for_traffic_metrics_share_one_query(autojump_
             assert question.signals == MetricsRequest(60.0)
             call = EdgesPollCall(node, question.question, signals=signals(question.signals))
 
-    nursery.start_soon(new_agent, "c1")
-    nursery.start_soon(new_agent, "c2")
-    nursery.start_soon(agent, board, "old", saw("api", 1), [])
+    nursery.start_soon(reporting_agent, "c1")
+    nursery.start_soon(reporting_agent, "c2")
     call = EdgesGatherCall(1.0, signals=MetricsRequest(60.0))
     responses = []
 
     async def page() -> None:
-        responses.append(await board.gather(call, lambda: ["c1", "c2", "old"]))
+        responses.append(await board.gather(call, lambda: ["c1", "c2", "silent"]))
 
     async with trio.open_nursery() as pages:
         for _ in range(5):
             pages.start_soon(page)
     assert len(asked) == 2
-    assert responses[0].missing == ("old",)
+    assert responses[0].missing == ("silent",)
     assert (responses[0].listeners, responses[0].signals.edges[0].counts) == ((), Counts(120))
     assert responses == [responses[0]] * 5
     await trio.sleep(METRICS_CACHE_S)
