@@ -285,6 +285,11 @@ class InboundListener(msgspec.Struct, frozen=True):
         return (self, *self.other_ports)
 
     @property
+    def has_rate_limit(self) -> bool:
+        """True if it limits the rate of all requests, or of those for some paths."""
+        return self.rate_limit is not None or any(rule.rate_limit for host in self.routes.hosts for rule in host.rules)
+
+    @property
     def is_for_any_port(self) -> bool:
         """True if workers derive the listeners of a workload's ports from this one."""
         return self.on_demand and not self.local_port

@@ -171,9 +171,7 @@ def _port_listener(
         idle_s, connections_max = idle_s or 0.0, NO_LIMIT
     if (requests_max := inputs.workload.requests_max) is None:
         requests_max = settings.max_inbound_requests
-    if requests_max and port.default and protocol != "http" and not detects:
-        warnings.append(f"the limit on concurrent requests has no effect, because the protocol of {service} is tcp")
-    return InboundListener(
+    listener = InboundListener(
         bind_address=bind[0],
         bind_port=bind[1],
         port_name=port.name,
@@ -201,6 +199,11 @@ def _port_listener(
         requests_max=requests_max,
         **_rate_limits(inputs.service_defaults, warnings),
     )
+    if port.default and protocol != "http" and not detects:
+        limits = {"the limit on concurrent requests": requests_max, "the rate limit": listener.has_rate_limit}
+        ignored = (name for name, is_set in limits.items() if is_set)
+        warnings += (f"{name} has no effect, because the protocol of {service} is tcp" for name in ignored)
+    return listener
 
 
 def _preserves_source_ip(proxy: Proxy, warnings: list[str]) -> bool:

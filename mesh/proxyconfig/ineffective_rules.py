@@ -32,7 +32,7 @@ CallPath = Literal[
 ]
 RuleKind = Literal[
     "routes", "splits", "retries", "timeouts", "faults", "default ejection", "outlier detection", "circuit breaker",
-    "consistent hash", "request limit", "JWT validation", "request metrics",
+    "consistent hash", "request limit", "rate limit", "JWT validation", "request metrics",
 ]  # fmt: skip
 
 ROUTE_KINDS: Final[frozenset[RuleKind]] = frozenset(("routes", "splits", "retries", "timeouts", "faults"))
@@ -255,8 +255,14 @@ def without_sidecar(service: str, targets: Sequence[TargetConfig]) -> Iterator[I
 
 def at_destination(service: str, inbound: ListenerConfig) -> Iterator[IneffectiveRules]:
     """Yield what has no effect at an instance's own sidecar. Rules that restrict access deny there instead."""
-    if inbound.protocol != "http" and inbound.router.target.inbound_requests_max:
-        yield from _ineffective(service, "name", ("request limit",), _tcp_reason(service))
+    application = inbound.router.target
+    is_set: dict[RuleKind, bool] = {
+        "timeouts": bool(application.request_timeout_s),
+        "request limit": bool(application.inbound_requests_max),
+        "rate limit": inbound.has_rate_limit,
+    }
+    if inbound.protocol != "http":
+        yield from _ineffective(service, "name", (kind for kind in is_set if is_set[kind]), _tcp_reason(service))
 
 
 def _tcp_reason(service: str) -> str:

@@ -199,6 +199,7 @@ class ListenerConfig(msgspec.Struct, frozen=True):
     is_chain: bool = False  # a gateway's filter chain, which gets its connections from a selector
     bind_address: str = ""
     bind_port: int = 0
+    has_rate_limit: bool = False  # of an inbound listener, even if it relays TCP and so cannot enforce that
     # Only of an outbound listener. See `OutboundListener`.
     role: OutboundRole | None = None
     service: str = ""
@@ -369,6 +370,7 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
         in_process_calls=sidecar.in_process_calls,
         bind_address=listener.bind_address,
         bind_port=listener.bind_port,
+        has_rate_limit=listener.has_rate_limit,
     )
     return _passing_upgrades(config) if listener.protocol == "http" and not listener.local_http2 else config
 

@@ -62,4 +62,5 @@ def port_workload(own: WorkloadConfig, owner: WorkloadConfig | None, proxy: Prox
         stricter = owner if owner.mtls_at(port.port).value == "strict" else own
         policies = (*own.authorization, *(one for one in owner.authorization if one not in own.authorization))
         own = replace(own, mtls=stricter.mtls, port_mtls=stricter.port_mtls, authorization=policies)
-    return replace(own, mtls=Sourced("strict")) if port.port in workload_ports(proxy).strict else own
+    is_strict = port.port in workload_ports(proxy).strict  # only a controller of `PREVIOUS` lists such ports
+    return replace(own, mtls=Sourced("strict")) if is_strict else own

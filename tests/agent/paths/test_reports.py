@@ -7,7 +7,8 @@ from msgspec.structs import replace
 
 from agent.cli.service_mesh.explanation_view import print_call_explanation
 from mesh.model.check import Check
-from mesh.model.command import Register
+from mesh.model.command import EntriesApply, Register
+from mesh.model.config_entry import ConfigEntry
 from tests.agent.paths.columns import (
     PORT,
     SITE,
@@ -30,6 +31,7 @@ pytestmark = [pytest.mark.slow, pytest.mark.sources]
 
 BY_TITLE = {row.title: row for row in ROWS}
 TCP = {"Kind": "service-defaults", "Name": "api", "Protocol": "tcp"}
+LIMIT = {"RequestsPerSecond": 1}
 
 
 def rules(column, *titles):
@@ -43,7 +45,7 @@ async def reported(column):
 async def test_explain_prints_the_path_the_rules_and_the_reason(tmp_path, capsys, autojump_clock):
     async with running(DiscoveredAddress, HTTP, tmp_path) as column:
         (note,) = await column.apply(rules(column, "Hash", "Timeout"))
-        print_call_explanation(await column.explain(), "web", "api")
+        print_call_explanation(await column.explain(), "web", {})
     text = "effect at a discovered address (consistent hash): the caller has chosen the instance"
     assert note.startswith(f"api: no {text}")
     assert f"No {text}" in capsys.readouterr().out
@@ -108,6 +110,26 @@ async def test_a_tcp_service_has_no_rules_for_requests(title, tmp_path, autojump
         await column.apply([TCP, *rules(column, title)])
         assert not await BY_TITLE[title].probe(column)
         assert await reported(column) == {"name": [BY_TITLE[title].kind]}
+
+
+@pytest.mark.parametrize(
+    ("fields", "kind"),
+    [
+        ({"RateLimits": {"InstanceLevel": LIMIT}}, "rate limit"),
+        ({"RateLimits": {"InstanceLevel": {"Routes": [{"PathPrefix": "/a", **LIMIT}]}}}, "rate limit"),
+        ({"LocalRequestTimeoutMs": 1000}, "timeouts"),
+    ],
+)
+@pytest.mark.parametrize("protocol", ["tcp", "auto"])
+async def test_a_stored_rule_for_requests_is_reported_only_under_tcp(
+    fields, kind, protocol, tmp_path, autojump_clock, caplog
+):
+    async with running(Name, HTTP, tmp_path) as column:
+        stored = ConfigEntry("service-defaults", "api", {"Protocol": protocol, **fields})
+        await column.host.backend.apply(EntriesApply(written=(stored,)))
+        await column.host.update_workers()
+        assert await reported(column) == ({"name": [kind]} if protocol == "tcp" else {})
+        assert ("the rate limit has no effect" in caplog.text) == ((protocol, kind) == ("tcp", "rate limit"))
 
 
 async def test_apply_is_silent_about_the_addresses_of_pods_behind_a_cluster_ip(tmp_path, autojump_clock):
@@ -239,7 +261,7 @@ async def test_instances_that_get_no_calls_by_name_are_reported(tmp_path, capsys
         assert {(await column.call()).status for _ in range(16)} == {200, 503}
         assert [note for note in notes if text in note and "`expose:`" in note], notes
         assert {code for code, _text in await findings(column)} == {"undeclared-port", "no-port"}
-        print_call_explanation(await column.explain(), "web", "api")
+        print_call_explanation(await column.explain(), "web", {})
         assert f"Problem: api-1, api-2 {text}" in capsys.readouterr().out
         assert text not in str(await column.apply([intention, split(0)]))
 
