@@ -65,10 +65,7 @@ from mesh.traffic_metrics.memory import Shown
 from mesh.wire import WIRE_BYTES_MAX, Codec
 
 PROTOCOL = AGENT_LEVEL
-USAGE_PROTOCOL = 7  # the first version that knows `Usage`
-PROBE_PROTOCOL = 7  # the first version that knows `ProbeHosts`
-OUTDATED_PROTOCOL = 8  # the first version that knows `FindOutdated`
-CONNECTIONS_PROTOCOL = 13  # the first version that knows `ListConnections`
+CONNECTIONS_PROTOCOL = 13  # the first version that knows `ListConnections`, and the lowest that an agent adopts
 
 _LENGTH = struct.Struct(">I")
 
@@ -245,7 +242,7 @@ class Pong(msgspec.Struct, frozen=True, tag=True):
     config_version: int
     package_version: str
     draining: bool = False
-    protocol: int = 1  # the version of workers that omit this field
+    protocol: int = 1  # a worker that omits it is below `CONNECTIONS_PROTOCOL`
     met_unknown_key: bool = False  # since the last Ping, a request had a JWT signed with an unknown key
     sandbox_gaps: str = ""  # what the kernel cannot deny the worker, and why
     has_lost_helper: bool = False  # it can no longer resolve names or open files

@@ -98,9 +98,6 @@ class EndpointConfig(msgspec.Struct, frozen=True):
         """True if it is not healthy, but next in the order of `mesh.proxy.failover`."""
         return self.rank in STANDBYS
 
-    def with_rank(self, rank: Rank) -> "EndpointConfig":
-        return msgspec.structs.replace(self, rank=rank)
-
 
 class LimitsConfig(msgspec.Struct, frozen=True):
     """Circuit breakers, counted per target as in Envoy; an endpoint may always have one connection."""
@@ -577,7 +574,6 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     egress_ports: tuple[int, ...] = ()  # the only ones that are redirected; empty for all
     listed_hosts: tuple[tuple[str, int], ...] = ()  # of ServiceEntries, while only observing
     in_process_calls: bool = True
-    scale_workers: bool = True  # read by the agent
     # The source of callers that dial it as `is_on_host`.
     host_address: str = msgspec.field(default="", name="host")
     hold: HoldConfig | None = None  # while its container or unit restarts

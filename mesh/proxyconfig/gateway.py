@@ -99,7 +99,6 @@ class GatewayInputs:
     registered: InstancesOf = lambda _service: ()  # like `instances`, for the services' own registrations
     named_leaf: Credential | None = None  # the mesh certificate with DNS names, which clients get instead
     intentions: tuple[Intention, ...] = ()  # all of them, if `GatewayNeeds.has_mesh_callers`
-    has_older_agents: bool = False  # a backend's sidecar may be of a release that does not check the unescaped path
 
 
 class GatewayNeeds(NamedTuple):

@@ -64,7 +64,6 @@ class HostInputs(msgspec.Struct, frozen=True):
     default_allow: bool
     locality: str = ""
     ipv6: bool = False
-    has_agents_before_0_5: bool = False  # in the datacenter
     node: str = ""
     is_cut_off: bool = False  # no server is reachable, so the health of other hosts' instances may be outdated
     address: str = ""  # the one that the agent advertises

@@ -245,9 +245,7 @@ def undeclared_port_listener(
     return replace(_renderer(known, row, here, warnings).undeclared_listener(*dialed), role="virtual", service=name)
 
 
-def any_port_listener(
-    render: UpstreamRender, row: ServiceHealth, address: str, *, detects: bool = True
-) -> OutboundListener:
+def any_port_listener(render: UpstreamRender, row: ServiceHealth, address: str) -> OutboundListener:
     """Return the listener for the other ports that the neighbour at `address` does not declare. It has no routes."""
     assert row.service.proxy is not None
     detects = render.undeclared_protocol == AUTO

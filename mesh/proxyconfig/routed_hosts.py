@@ -7,7 +7,6 @@ import msgspec
 
 from mesh.effective.config import EffectiveConfig
 from mesh.names import fold
-from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import for_caller, tls_settings
 from mesh.traffic.chain import Chain
@@ -40,9 +39,6 @@ class RoutedHost(msgspec.Struct, frozen=True, kw_only=True):
         """True if its rules alone redirect a container or unit. Those for `*` do so only to prevent plaintext."""
         needs_tls = self.is_encrypted and not self.negotiates_tls
         return not self.is_for_exports and (needs_tls or not self.has_only_defaults)
-
-    def is_redirected(self, settings: ProxySettings) -> bool:
-        return self.redirects_port
 
 
 def routed_hosts(

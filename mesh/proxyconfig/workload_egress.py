@@ -7,11 +7,9 @@ author of a container needs no permission for it, and gains none.
 import dataclasses
 from collections.abc import Iterator, Sequence
 from ipaddress import ip_address, ip_network
-from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.causes import Cause, Caused
 from mesh.effective.authored import withheld_egress
 from mesh.gateways.hostnames import covers
 from mesh.model.config_entry import CLUSTER_DEFAULTS
@@ -25,10 +23,6 @@ from mesh.proxyconfig.inputs import SidecarInputs
 from mesh.proxyconfig.routed_hosts import RoutedHost, routed_hosts
 from mesh.resources.istio.service_entry import ExternalPort
 from mesh.traffic.external_hosts import canonical_host
-
-RULES_IGNORED: Final = Caused(
-    "egress rules select it, but do not apply to containers and units in this cluster", Cause.EGRESS_IGNORED
-)
 
 
 def with_egress_mode(config: SidecarConfig, inputs: SidecarInputs, warnings: list[str]) -> SidecarConfig:

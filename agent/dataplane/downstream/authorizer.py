@@ -39,7 +39,7 @@ PLAINTEXT: Final = "plaintext"  # the label value for a caller without an identi
 _EXPIRED: Final = Verdict(allowed=False, rule="expired certificate")
 
 _JwtKey = tuple[tuple[TokenRule, ...], frozenset[str]]
-_PolicyKey = tuple[tuple[SourceRule, ...], bool, bool, str, str, tuple[Delegation, ...], tuple[LoginProvider, ...]]
+_PolicyKey = tuple[tuple[SourceRule, ...], bool, bool, str, tuple[Delegation, ...], tuple[LoginProvider, ...]]
 
 
 class Authorizer(AccessControl):
@@ -88,15 +88,7 @@ class Authorizer(AccessControl):
         self._learning = config if until_s and self._identity.now_s() < until_s else None
         if until_s and self._learning is None:
             config = after_learning(config)
-        key = (
-            config.rules,
-            config.default_allow,
-            config.audit,
-            config.service,
-            config.readings,
-            self.ext_authz,
-            self.login_providers,
-        )
+        key = (config.rules, config.default_allow, config.audit, config.service, self.ext_authz, self.login_providers)
         if key == self._policy_key:
             return False
         self._policy_key = key

@@ -51,8 +51,6 @@ def lax(name):
 
 DENY_ALL = {"Kind": "service-intentions", "Name": "*", "Sources": [{"Name": "*", "Action": "deny"}]}
 MAY_BE_PERMISSIVE = {"Kind": "mesh", "AllowEnablingPermissiveMutualTLS": True}
-ADMIN = {"name": "http", "port": 9090}
-LAX, STRICT = {("permissive", True)}, {("strict", False)}
 ALLOW_CLIENT = DENY_ALL, intentions("back", client="allow")
 
 
@@ -105,11 +103,11 @@ class Pods:
         response = await self.mesh.request(path, address="127.0.0.1", port=self._outbound[caller])
         return response.app or response.status
 
-    def modes(self, port):
-        """Return the mTLS mode of each listener of one of the application's ports, and whether it only audits."""
-        inbound = (one.inbound for one in self.mesh.tables.config.sidecars if one.inbound)
-        listeners = (one for sidecar in inbound for one in sidecar.ports if one.local_address == self.back)
-        return {(one.mtls, one.audit) for one in listeners if one.local_port == port}
+    def listener_for(self, service):
+        """Return the client's listener for a service's virtual IP."""
+        client = next(one for one in self.mesh.tables.config.sidecars if one.service == "client_shop")
+        (listener,) = (one for one in client.outbound if one.service == service and not one.bind_port)
+        return listener
 
     async def allowed(self, port, **options):
         """Return the callers that reach the application."""
@@ -232,9 +230,8 @@ async def test_a_pod_that_a_service_no_longer_selects_gets_none_of_its_calls(pod
     async with pods(ALLOW_CLIENT, service("back", HTTP)) as shop:
         await shop.apply(service("back", HTTP, selector={"tier": "green"}))
         outside = await shop.mesh.add_unmeshed("back_shop", "green", namespace="shop")
-        client = next(one for one in shop.mesh.tables.config.sidecars if one.service == "client_shop")
-        targets = (one.target for one in client.outbound if one.service == "back_shop" and not one.bind_port)
-        assert [one.port for target in targets for one in target.endpoints] == [outside.port]
+        await shop.call(80, address=shop.listener_for("back_shop").bind_address)  # loads the service
+        assert [one.port for one in shop.listener_for("back_shop").target.endpoints] == [outside.port]
 
 
 @pytest.mark.parametrize("spec", [{"clusterIPs": [OTHER_IP]}, {"clusterIPs": ["None"]}], ids=["cluster IP", "headless"])
