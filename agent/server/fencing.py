@@ -148,8 +148,7 @@ class RevokedServers:
 
     async def _notify(self, address: Address, servers: tuple[str, ...]) -> None:
         """Send the notice on its own connection, because the agent's pool rejects revoked servers."""
-        if (settings := self._port.dial(address)) is None:
-            return
+        settings = self._port.dial(address)
         notice = RevocationNoticeCall(trust=trust_of(self._store, self._unix_time_s()), servers=servers)
         pool, is_fenced = RpcPool(self._rng, context=settings.context, is_server=True), False
         async with trio.open_nursery() as nursery:

@@ -36,7 +36,7 @@ class MemberReaped(msgspec.Struct, frozen=True):
     member: Member
 
 
-class MemberRejected(msgspec.Struct, frozen=True):
+class MemberRejected(msgspec.Struct, frozen=True):  # positional: matched like the other events
     """A live node did not pass the rule `admit_member`, and is no member. The event may be repeated."""
 
     member: Member

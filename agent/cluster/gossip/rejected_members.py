@@ -5,7 +5,9 @@ connection has no release, so the caller is recognized by the name in its certif
 """
 
 import logging
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from agent.system.subscribers import Subscribers
 from mesh.gossip.events import GossipEvent, MemberJoined, MemberRejected, MemberUpdated
@@ -17,7 +19,7 @@ _LOG = logging.getLogger("mesh.gossip")
 MEMBERS_MAX: Final = 16_384  # beyond that, the earliest rejection is forgotten
 
 
-class _Rejection(NamedTuple):
+class _Rejection(msgspec.Struct, frozen=True, kw_only=True):
     address: str  # empty for a linked member, which may be behind NAT
     reason: str
 
@@ -39,7 +41,7 @@ class RejectedMembers:
 
     def _add(self, key: tuple[str, str], member: Member, reason: str) -> None:
         is_new = key not in self._rejections
-        self._rejections[key] = _Rejection("" if is_linked(member) else member.address, reason)
+        self._rejections[key] = _Rejection(address="" if is_linked(member) else member.address, reason=reason)
         if len(self._rejections) > MEMBERS_MAX:
             del self._rejections[next(iter(self._rejections))]
         if is_new:
