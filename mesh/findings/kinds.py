@@ -437,11 +437,6 @@ ORIGINAL_POLICY_BYPASSED = _ACCESS.kind(
     "that the original Service denies.",
     "warning",
 )
-STORED_IDENTITY = _ACCESS.kind(
-    "stored-identity",
-    "Pods keep a stored identity, so a rebuilt cluster would treat them differently.",
-    "warning",
-)
 NO_INTENTION = _ACCESS.kind(
     "no-intention", "Intentions deny a caller that an `ALLOW` policy admits, or the gateway of a route.", "warning"
 )

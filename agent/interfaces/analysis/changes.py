@@ -195,7 +195,7 @@ def _describe_mesh_wide(config: EffectiveConfig) -> Iterator[str]:
     if found.mesh_only:
         yield f"calls to unknown external hosts: {'denied' if found.mesh_only.value else 'allowed'}"
     for labels, workload in found.workloads:
-        rest = replace(workload, source=None, services=(), logged_statuses=None, logged_statuses_out=None, log_rules=())
+        rest = replace(workload, source=None, services=(), log_rules=())
         for name, value in (*_settings(msgspec.to_builtins(rest)), *(("log", rule) for rule in workload.log_rules)):
             named = f" named {', '.join(workload.services)}" if workload.services else ""
             yield f"sidecars of {_describe_selector(labels)}{named}: {name} {value}"

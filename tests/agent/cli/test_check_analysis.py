@@ -50,7 +50,6 @@ GROUPS = {
         "not-exported",
         "outdated-resource",
         "shared-name",
-        "stored-identity",
         "uncovered-port",
         "unknown-principal",
         "unmatched-source",

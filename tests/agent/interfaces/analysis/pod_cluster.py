@@ -57,9 +57,9 @@ def findings(cluster, *intentions, default_allow=False):
 class PodCluster:
     """The namespace `shop`. Each change is followed at once. An `Intention` is written directly, as from a VM."""
 
-    def __init__(self, api, **config):
-        self.api, self.pods = api, Cluster(all_ports=True, **config)
-        self._merges, self._resources, self._ledger = config["account_identity"], {}, Ledger()
+    def __init__(self, api):
+        self.api, self.pods = api, Cluster(all_ports=True)
+        self._resources, self._ledger = {}, Ledger()
         self._seconds = itertools.count()
         self.outcomes = {}
 
@@ -89,7 +89,7 @@ class PodCluster:
 
     async def _sync(self):
         resources = {kind: {} for kind in WATCHED} | {"ServiceIntentions": self._resources}
-        objects = Objects("mesh-system", resources, merges_intentions=self._merges)
+        objects = Objects("mesh-system", resources)
         wanted = select(objects, GatewayObjects(objects))
         while batch := self._ledger.next_batch(wanted, settled_kinds(objects)):
             results = await self.api.put(OWNER, msgspec.json.encode(batch))

@@ -80,17 +80,15 @@ async def decisions(cluster):
     return {(who, url, *to) for who, url, to in calls if await is_allowed(listeners[to], callers[who], url)}
 
 
-async def after(api, steps, *, account_identity=True):
+async def after(api, steps):
     """Return the decisions after these steps, and empty the cluster."""
     await api.backend.apply(FormatsBegin(LEVEL))
     await api.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}})
-    cluster = PodCluster(api, account_identity=account_identity)
+    cluster = PodCluster(api)
     for one, is_deletion in steps:
-        if isinstance(one, Intention) and not account_identity:
-            continue  # a ServiceIntentions would exclude it
         await (cluster.delete if is_deletion else cluster.apply)(one)
     found, outcomes = await decisions(cluster), cluster.outcomes
-    assert not account_identity or {one.rejection for one in outcomes.values()} == {None}
+    assert {one.rejection for one in outcomes.values()} == {None}
     for one in MANIFESTS:
         await cluster.delete(one)
     assert (await api.get(OWNER)).json() == (await api.get("/v1/connect/intentions")).json() == []
@@ -124,14 +122,9 @@ async def test_fifty_orders_give_the_same_decisions(api, first):
         assert await after(api, history(seed)) == expected, seed
 
 
-async def test_stored_identities_depend_on_the_order(api):
-    """So the orders above would notice such a dependence."""
-    assert await after(api, history(0), account_identity=False) != await after(api, history(1), account_identity=False)
-
-
 async def test_a_direct_intention_can_be_created_beside_an_owners_and_reports_a_stricter_one(api):
     await api.backend.apply(FormatsBegin(LEVEL))
-    await PodCluster(api, account_identity=True).apply(service_intentions("api", "api", web="deny"))
+    await PodCluster(api).apply(service_intentions("api", "api", web="deny"))
     body = {"SourceName": "web_shop", "DestinationName": "api_shop", "Action": "allow"}
     first, second = [await api.http.post("/v1/connect/intentions", json=body) for _ in range(2)]
     assert "kubernetes/east has a stricter intention" in first.headers["Warning"]
@@ -142,6 +135,6 @@ async def test_a_whole_entry_that_was_written_directly_is_reported_and_kept(api)
     await api.backend.apply(FormatsBegin(LEVEL))
     entry = {"Kind": "service-intentions", "Name": "api_shop", "Sources": [{"Name": "billing", "Action": "allow"}]}
     await api.put("/v1/config", entry)
-    cluster = PodCluster(api, account_identity=True)
+    cluster = PodCluster(api)
     await cluster.apply(service_intentions("api", "api", web="allow"))
     assert cluster.outcomes["api"].rejection.reason == "OwnedElsewhere"

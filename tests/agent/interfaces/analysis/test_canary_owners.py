@@ -17,8 +17,8 @@ HTTP = {"name": "http", "port": 80}
 PRIMARY = service("back-primary", HTTP)
 
 
-def cluster_with(owner, *services, canary_intentions=True):
-    cluster = Cluster(*services, replica("p"), account_identity=True, canary_intentions=canary_intentions)
+def cluster_with(owner, *services):
+    cluster = Cluster(*services, replica("p"))
     cluster.index.set_canaries([owner])
     return cluster
 
@@ -49,18 +49,13 @@ def test_only_an_owner_in_the_same_namespace_passes_on_its_rules(owner, selectin
 
 
 async def test_an_inherited_allow_lifts_the_default_deny_only_for_its_caller(api):
-    shop = PodCluster(api, account_identity=True, canary_intentions=True)
+    shop = PodCluster(api)
     shop.pods.index.set_canaries([canary()])
     callers = "web", "stranger"
     shop.pods.apply(generated(PRIMARY), replica("p"), *(replica(name, {"app": name}, owner=name) for name in callers))
     await shop.apply(Intention("web_shop", "back_shop", "allow"))
     listener = shop.listeners("p", ())["p", "back-primary_shop", 80]
     assert [await is_allowed(listener, shop.caller(name)) for name in callers] == [True, False]
-
-
-def test_an_existing_installation_is_told_to_opt_in():
-    cluster = cluster_with(canary(), generated(PRIMARY), canary_intentions=False)
-    assert outcome(cluster) == ["back-primary_shop", "IntentionsNotInherited"]
 
 
 @pytest.mark.parametrize("default_allow", [True, False])
@@ -114,7 +109,7 @@ async def test_mesh_check_reports_a_policy_that_admits_a_caller_whom_the_origina
     policies, caller = POLICIES[case]
     primary = service("back-primary", HTTP, selector={"app": "back-primary"})
     pods = [replica(name, {"app": name}, owner=name) for name in ("web", "stranger", "back-primary")]
-    cluster = Cluster(generated(primary) if is_owned else primary, *pods, account_identity=True, canary_intentions=True)
+    cluster = Cluster(generated(primary) if is_owned else primary, *pods)
     cluster.index.set_canaries([canary()] * is_owned)
     for key in cluster.index.placements:
         for sidecar in sidecars_of(cluster, key.name):
@@ -130,7 +125,7 @@ async def test_mesh_check_reports_a_policy_that_admits_a_caller_whom_the_origina
 async def test_the_original_policy_is_found_by_each_label_that_flagger_renames(api, label):
     primary = service("back-primary", HTTP, selector={label: "back-primary"})
     pods = [replica(name, {label: name}, owner=name) for name in ("stranger", "back-primary")]
-    cluster = Cluster(generated(primary), *pods, account_identity=True, canary_intentions=True)
+    cluster = Cluster(generated(primary), *pods)
     cluster.index.set_canaries([canary()])
     for key in cluster.index.placements:
         for sidecar in sidecars_of(cluster, key.name):

@@ -1,4 +1,4 @@
-"""Intentions that miss pods, and stored identities that a rebuilt cluster lacks, are reported with the fix."""
+"""Intentions that miss pods are reported with the fix."""
 
 import pytest
 
@@ -8,7 +8,7 @@ from mesh.model.catalog import Node
 from mesh.model.command import Register
 from tests.agent.interfaces.analysis.pod_cluster import findings, service_intentions, sidecars_of
 from tests.mesh.kubernetes.resources.clusters import cluster_of, wanted_in
-from tests.support.sidecars.kubernetes import Cluster, pod, replica, service
+from tests.support.sidecars.kubernetes import Cluster, pod, service
 
 HTTP, METRICS = {"name": "http", "port": 8080}, {"name": "metrics", "port": 9100}
 
@@ -21,10 +21,6 @@ def web(account="default"):
 
 
 def new(*objects):
-    return Cluster(*objects, all_ports=True, account_identity=True)
-
-
-def upgraded(*objects):
     return Cluster(*objects, all_ports=True)
 
 
@@ -80,43 +76,6 @@ def test_a_deny_is_reported_if_another_service_opens_a_port_of_its_pods():
     assert codes(findings(cluster, rule, default_allow=True)) == expected
     assert codes(findings(cluster, rule, ("*", "metrics_shop"))) == expected
     assert findings(cluster, rule, ("evil", "metrics_shop", "deny"), default_allow=True) == []
-
-
-def test_a_new_installation_has_no_stored_identity():
-    shared = service("a", HTTP), service("b", HTTP, METRICS), service("c", METRICS, clusterIPs=["None"])
-    rules = ((f"from-{name}", f"{name}_shop") for name in "abc")
-    assert findings(new(*shared, web()), *rules) == []
-
-
-def test_an_upgraded_installation_lists_the_pods_that_would_lose_their_name():
-    cluster, rule = upgraded(service("web", HTTP), web()), ("web_shop", "api_shop", "deny")
-    (found,) = findings(cluster, rule, default_allow=True)
-    assert (found.code, found.name) == ("stored-identity", "Deployment shop/web")
-    assert "from it to api_shop, and name its pods default_shop instead of web_shop" in found.text
-    assert "serviceAccountName: web" in found.fix
-    assert findings(upgraded(service("web", HTTP), web("web")), rule, default_allow=True) == []
-
-
-def test_copying_the_intentions_leaves_only_the_advice_to_switch():
-    cluster, rules = upgraded(service("web", HTTP), web("front")), [("web_shop", "api_shop"), ("edge", "web_shop")]
-    (found,) = findings(cluster, *rules)
-    assert "from web_shop to the source front_shop, and of web_shop to the destination front_shop" in found.fix
-    (found,) = findings(cluster, *rules, ("front_shop", "api_shop"), ("edge", "front_shop"))
-    assert (found.name, "accountIdentity=true" in found.fix) == ("Kubernetes", True)
-
-
-def test_an_intention_that_would_only_apply_in_a_rebuilt_cluster_is_reported():
-    (found,) = findings(upgraded(service("metrics", METRICS), web("web")), ("web_shop", "api_shop"))
-    assert "copy the intentions from web_shop to the source metrics_shop" in found.fix
-
-
-def test_an_upgraded_installation_lists_inherited_intentions():
-    cluster, rule = upgraded(service("web", HTTP), replica("web-5d8f-x", owner="web")), ("edge", "web_shop")
-    cluster.apply(service("metrics", METRICS))
-    (found,) = findings(cluster, rule)
-    assert "to its port 9100" in found.text
-    assert "of web_shop to the destination metrics_shop" in found.fix
-    assert findings(cluster, rule, ("edge", "metrics_shop")) == []
 
 
 async def test_the_write_and_the_analysis_report_an_unmatched_source(api):
