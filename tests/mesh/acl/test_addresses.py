@@ -29,15 +29,16 @@ OWN, OTHER = "10.1.0.7", "10.1.0.8"
 NODE = Node("pod", OWN)
 
 
-def workload(address=OWN, mode="sidecar", *, binds=True):
+def workload(address=OWN, mode="sidecar"):
     users = {"mesh-redirect": 0, "mesh-sidecar": SIDECAR_UID} if mode == "sidecar" else {}
     spec = {"initContainers": [{"name": name, "securityContext": {"runAsUser": user}} for name, user in users.items()]}
+    spec["serviceAccountName"] = "api"
     metadata = {"name": "api", "namespace": "shop", "uid": "1", "labels": {"mesh/mode": mode}}
     pod = msgspec.convert({"metadata": metadata, "spec": spec, "status": {"podIP": address}}, Pod)
     spec = {"ports": [{"port": 80}], "clusterIPs": ["10.96.0.9", "fd00::9"]}
     api = msgspec.convert({"metadata": metadata, "spec": spec}, Service)
-    config = ControllerConfig(modes=("node", "sidecar"), bind_addresses=binds)
-    return place(pod, Object(metadata=Metadata(name="shop")), [api], config, is_account_taken=False).workload
+    config = ControllerConfig(modes=("node", "sidecar"))
+    return place(pod, Object(metadata=Metadata(name="shop")), [api], config).workload
 
 
 (INSTANCE,) = instances_of(Enrollment(workload()), OWN, is_remote=False)
@@ -95,6 +96,6 @@ def test_a_gateways_own_token_follows_the_addresses_of_its_parent():
 
 
 def test_only_a_sidecar_is_bound_and_it_gets_no_token_before_its_address_is_known():
-    assert grants.addresses_of(workload(binds=False)) == grants.addresses_of(workload(mode="node")) == set()
+    assert grants.addresses_of(workload(mode="node")) == set()
     with pytest.raises(Unreachable, match="has not reported"):
         grants.addresses_of(workload(""))
