@@ -11,19 +11,26 @@ from typing import TypeVar
 import trio
 
 from agent.cluster.state.backend import Backend
-from agent.common.rpc.failures import is_unknown_to_server
 from agent.system.net.addresses import LOOPBACK
 from mesh.authz import rule_problems, source_rules
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig, changes, require_permissive_allowed
 from mesh.effective.conflicts import conflicts, scope_notes
 from mesh.effective.host_conflicts import host_notes
-from mesh.errors import ConfigError, MeshError, Refused, concerning
+from mesh.effective.http_settings import HttpSetting, new_conflicts
+from mesh.errors import ConfigError, Refused, concerning
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Proxy, Service, Upstream
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import Intention
-from mesh.model.query import ListConfigEntries, ListIntentions, ListOverriddenEntries, ListVirtualIps, ReadOptions
+from mesh.model.query import (
+    ListConfigEntries,
+    ListIntentions,
+    ListOverriddenEntries,
+    ListServiceHealth,
+    ListVirtualIps,
+    ReadOptions,
+)
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.access_logs import log_format_problem
@@ -177,17 +184,12 @@ async def check_chains(backend: Backend, key: Key, entry: ConfigEntry | None, *,
         wanted[key] = entry
         _require_small_chains((key,), stored, wanted)
     rules = (await backend.read(ListIntentions(), ReadOptions())).value
-    await _check(key, stored, wanted, rules, await read_qualified_namespaces(backend), datacenter)
+    await _check(backend, key, stored, wanted, rules, datacenter)
 
 
 async def uncovered_entries(backend: Backend, deleted: Set[Key]) -> dict[Key, ConfigEntry]:
     """Return the primary datacenter's entries that take effect again when these local ones are deleted."""
-    try:
-        overridden = (await backend.read(ListOverriddenEntries(), ReadOptions())).value if deleted else ()
-    except MeshError as error:
-        if not is_unknown_to_server(error):
-            raise
-        return {}
+    overridden = (await backend.read(ListOverriddenEntries(), ReadOptions())).value if deleted else ()
     return {entry.key: entry for entry in overridden if entry.key in deleted}
 
 
@@ -226,7 +228,7 @@ async def check_apply(
 
     replaced = {name for kind, name in (*gone, *new) if kind == SERVICE_INTENTIONS}
 
-    def check() -> dict[str, tuple[str, ...]]:
+    def check() -> tuple[dict[str, tuple[str, ...]], EffectiveConfig, list[HttpSetting]]:
         written_rules = [intentions_of(entry) for entry in new.values() if entry.kind == SERVICE_INTENTIONS]
         rules = [*(rule for rule in stored_rules if fold(rule.destination) not in replaced), *chain(*written_rules)]
         before, after = _compiler.compile(stored, namespaces), _compiler.compile(wanted, namespaces)
@@ -259,13 +261,24 @@ async def check_apply(
             with concerning(fold(name)):
                 _check_policies_served(one, datacenter)
         _check_resources_served(changes(before, after).services, after, change, datacenter)
-        return notes
+        return notes, after, new_conflicts(before, after)
 
     try:
-        return await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=_turn)
+        notes, after, needing_http = await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=_turn)
     except ConfigError as error:
         with concerning(*error.subjects):
             raise Refused(str(error)) from error
+    await _require_http_ports(backend, needing_http, after)
+    return notes
+
+
+async def _require_http_ports(backend: Backend, settings: Iterable[HttpSetting], config: EffectiveConfig) -> None:
+    """Raise Refused unless the `tcp` service of each setting has registered a port that is HTTP."""
+    for setting in settings:
+        rows = (await backend.read(ListServiceHealth(setting.service, connect=True), ReadOptions())).value
+        if problem := setting.rejection(config, (row.service for row in rows)):
+            with concerning(fold(setting.name), fold(setting.service)):
+                raise Refused(problem)
 
 
 async def check_rules(backend: Backend, rules: Iterable[Intention], *, datacenter: str) -> None:
@@ -277,7 +290,7 @@ async def check_rules(backend: Backend, rules: Iterable[Intention], *, datacente
         return
     stored = await stored_entries(backend)
     key = SERVICE_INTENTIONS, fold(about_requests[0].destination)
-    await _check(key, stored, stored, about_requests, await read_qualified_namespaces(backend), datacenter)
+    await _check(backend, key, stored, stored, about_requests, datacenter)
     await offload({}, partial(_check_permissions, about_requests, stored), rows=len(about_requests))
 
 
@@ -333,24 +346,23 @@ async def read_qualified_namespaces(backend: Backend) -> Namespaces:
 
 
 async def _check(
-    key: Key,
-    stored: Entries,
-    wanted: Entries,
-    rules: Iterable[Intention],
-    homes: Namespaces,
-    datacenter: str,
+    backend: Backend, key: Key, stored: Entries, wanted: Entries, rules: Iterable[Intention], datacenter: str
 ) -> None:
-    def check() -> None:
+    homes = await read_qualified_namespaces(backend)
+
+    def check() -> tuple[EffectiveConfig, list[HttpSetting]]:
         before, after = _compiler.compile(stored, homes), _compiler.compile(wanted, homes)
         check_change(key, before, after, http_rules=_needing_http(rules, after), datacenter=datacenter)
         if key[0] in _SERVED and key in after.entries:
             _check_entry_served(key, after, datacenter)
+        return after, new_conflicts(before, after)
 
     try:
         if len(wanted) <= ENTRIES_AT_ONCE and key[0] not in _SERVED:
             async with _turn:
-                check()
+                after, needing_http = check()
         else:
-            await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=_turn)
+            after, needing_http = await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=_turn)
     except ConfigError as error:
         raise Refused(str(error)) from error
+    await _require_http_ports(backend, needing_http, after)

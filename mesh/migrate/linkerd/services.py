@@ -106,9 +106,9 @@ def convert_ports(inputs: Inputs, cluster: Cluster, servers: Mapping[Resource, S
             for service, port in ports:
                 if len(service.ports) > 1:
                     report.warn(total, f"each port of {service.resource.name} gets the lowest limit of its Servers")
-                # The entry must name a protocol, which applies to the first port.
+                # The entry must name a protocol, which applies to the first port. With `tcp`, it would be rejected.
                 first = service.ports[0].protocol or ("http" if port is service.ports[0] else "tcp")
-                entry = entries.setdefault(service, {"Protocol": "tcp" if first == "tls" else first})
+                entry = entries.setdefault(service, {"Protocol": "auto" if first in ("tcp", "tls") else first})
                 level = entry.setdefault("RateLimits", {"InstanceLevel": {"RequestsPerSecond": rate}})["InstanceLevel"]
                 level["RequestsPerSecond"] = min(rate, level["RequestsPerSecond"])
     for service, body in entries.items():
