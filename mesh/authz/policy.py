@@ -27,7 +27,7 @@ from mesh.authz.verdict import Condition, verdict_of
 from mesh.authz.verdict import Verdict as Verdict
 from mesh.errors import ConfigError
 from mesh.http.head import Origin, RequestHead
-from mesh.http.readings import Readings, other_readings
+from mesh.http.readings import other_readings
 from mesh.model.intention import WILDCARD, wildcard_for
 from mesh.model.permission import Permission
 from mesh.model.users import is_user_name, names_of
@@ -133,7 +133,7 @@ class Policy:
     The name is empty for a caller without a certificate. Intentions match the name in every namespace.
     """
 
-    __slots__ = ("_by_caller", "_by_source", "_by_user", "_local", "_otherwise", "_policies", "_readings", "problems")
+    __slots__ = ("_by_caller", "_by_source", "_by_user", "_local", "_otherwise", "_policies", "problems")
 
     def __init__(
         self,
@@ -143,14 +143,12 @@ class Policy:
         service: str = "",
         http: bool = False,
         audit: bool = False,
-        readings: Readings = "external",
     ) -> None:
         """Compile the rules whose destination is `service` or `*`. They must be sorted by descending precedence.
 
         If `audit` is true, all rules are in audit mode: their denials are reported but not enforced. A request is
-        allowed only if the `readings` of its path are allowed too.
+        allowed only if the other readings of its path are allowed too.
         """
-        self._readings: Readings = readings
         self.problems: tuple[str, ...] = ()  # a message for each rule that fails closed because it cannot be applied
         default = verdict_of("", allowed=default_allow, audit=audit)
         self._by_source: dict[str, Verdict | Requests] = {}
@@ -262,7 +260,7 @@ class Policy:
         if rules.policies is None and isinstance(decider, Verdict):
             return decider
         verdict = rules.decide(head)
-        for other in other_readings(head, self._readings):
+        for other in other_readings(head):
             if not verdict.allowed:
                 break
             found = rules.decide(other)

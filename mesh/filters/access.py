@@ -80,7 +80,6 @@ class AccessControl(ABC):
             service=config.service,
             http=self._http,
             audit=config.audit,
-            readings=config.readings,
         )
 
     def authorize_open(self, caller: ServiceRef, request: RequestHead) -> Verdict:

@@ -110,7 +110,7 @@ class PolicyMatcher:
         request = with_origin(call.request, call.connection)
         if not policies.decide(request, _UNMATCHED).allowed:
             return True
-        return any(not policies.decide(one, _UNMATCHED).allowed for one in other_readings(request, "strict"))
+        return any(not policies.decide(one, _UNMATCHED).allowed for one in other_readings(request))
 
 
 class ExtAuthzFilter(HttpFilter):

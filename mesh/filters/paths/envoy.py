@@ -25,7 +25,7 @@ from mesh.filters.paths import (
     protections,
     target_services,
 )
-from mesh.http.readings import AMBIGUOUS, ESCAPED_SLASH, HIDDEN_TRAVERSAL
+from mesh.http.readings import AMBIGUOUS, HIDDEN_TRAVERSAL
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringKind, StringMatch
 from mesh.model.matching import compile_path, compile_string
 from mesh.proxy.route_matching import normalized_match
@@ -88,11 +88,9 @@ class HostPaths:
         """Return the rule that precedes the host's own, if some of its paths are better protected than others."""
         forwarding = {found for rule, found in self._rules if isinstance(rule.action, Forward)}
         protected = [rule for rule, found in self._rules if any(not found <= one for one in forwarding)]
-        access = self._config.authorization
-        is_strict = access is not None and access.readings == "strict"
-        if not protected or not (is_strict or self._config.http.path_policy.escaped_slashes == "keep"):
+        if not protected:
             return ()
-        target = StringMatch("regex", f"(?i)[^?]*(?:{AMBIGUOUS if is_strict else ESCAPED_SLASH}).*")
+        target = StringMatch("regex", f"(?i)[^?]*(?:{AMBIGUOUS}).*")
         starts = {_plain_start(path) for rule in protected for path in _paths(rule)}
         matches = [
             RouteMatch(PathMatch("prefix", start, ignore_case=True), headers=(NamedMatch(":path", target),))

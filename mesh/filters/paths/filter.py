@@ -19,7 +19,7 @@ from mesh.filters.paths import (
 )
 from mesh.http.head import RequestHead
 from mesh.http.path import DEFAULT_POLICY
-from mesh.http.readings import Readings, other_readings, with_path
+from mesh.http.readings import other_readings, with_path
 from mesh.proxy.match_budget import TOO_COSTLY, Budget, TooCostly
 from mesh.proxy.replies import Reply
 from mesh.proxy.rewrite import canonical
@@ -43,10 +43,8 @@ class PathFilter(HttpFilter):
     """The check of one listener. Its policies have already seen the readings of the request's own path."""
 
     def __init__(self, access: AccessControl, routing: ListenerRouting) -> None:
-        rules = routing.config.authorization
         self._access = access
         self._routing = routing
-        self._readings: Readings = "unescaped" if rules is None else rules.readings
         delegated = [one.policies for one in access.ext_authz] + [one.policies for one in access.login_providers]
         self._providers = [PolicyMatcher(policies) for policies in delegated if policies]
         self._services: dict[str, str] | None = None  # built when it is first needed
@@ -56,7 +54,7 @@ class PathFilter(HttpFilter):
         route = self._routing.route_of(call)
         if route is None or not route.targets:
             return True
-        others = other_readings(call.request, self._readings)
+        others = other_readings(call.request)
         if not others and route.path_rewrite is None:
             return True
         self._budget = Budget()
@@ -88,7 +86,7 @@ class PathFilter(HttpFilter):
         except ProtocolError as error:
             return f"after the rewrite, {error}"
         rewritten = with_path(with_origin(call.request, call.connection), path)
-        for other in (rewritten, *other_readings(rewritten, "strict")):
+        for other in (rewritten, *other_readings(rewritten)):
             if self._skips_protection(call, route.rule, other):
                 return _REWRITTEN
         return ""

@@ -10,6 +10,7 @@ from mesh.http.head import RequestHead
 from mesh.model.intention import Intention
 from mesh.model.match import NamedMatch, PathMatch, StringMatch
 from mesh.model.permission import Permission, permission_of
+from tests.support.resources.readings import readings_of
 from tests.support.sidecars.policy_cases import SERVICE, SOURCES, make_case, make_rules, oracle
 
 
@@ -44,7 +45,8 @@ def test_verdicts_agree_with_a_naive_evaluator(seed):
         }
         for _ in range(10):
             case = make_case(rng, rules)
-            assert compiled[case.default_allow].verdict(case.source, case.head).allowed is oracle(case), case
+            is_allowed = all(map(oracle, readings_of(case)))
+            assert compiled[case.default_allow].verdict(case.source, case.head).allowed is is_allowed, case
 
 
 @pytest.mark.parametrize("default_allow", [False, True])

@@ -20,33 +20,27 @@ def request(path, *headers, host=b"shop.test"):
 
 
 @pytest.mark.parametrize(
-    ("path", "denied_by"),
+    ("path", "is_denied"),
     [
-        ("/a%2F..%2Fadmin", "external unescaped strict"),
-        ("/..%2F..%2Fadmin", "external unescaped strict"),
-        ("/a/..%3B/admin", "external unescaped strict"),
-        ("/admin%2F..%2Fa", "external unescaped strict"),
-        ("/admin%2Fa", "unescaped strict"),
-        ("/%5Cadmin", "unescaped strict"),
-        ("//admin", "strict"),
-        ("/admin;x=1", "strict"),
-        ("/;x/admin", "strict"),
-        ("/a//b;admin%2Fc", ""),
+        ("/a%2F..%2Fadmin", True),
+        ("/..%2F..%2Fadmin", True),
+        ("/a/..%3B/admin", True),
+        ("/admin%2F..%2Fa", True),
+        ("/admin%2Fa", True),
+        ("/%5Cadmin", True),
+        ("//admin", True),
+        ("/admin;x=1", True),
+        ("/;x/admin", True),
+        ("/a//b;admin%2Fc", False),
     ],
 )
-def test_a_deny_covers_the_readings_that_the_listener_checks(path, denied_by):
-    def is_denied(readings, *headers):
-        policy = Policy(DENIES_ADMIN, default_allow=True, http=True, readings=readings)
-        return not policy.verdict("web", request(path, *headers)).allowed
-
-    assert list(filter(is_denied, ("external", "unescaped", "strict"))) == denied_by.split()
-    assert is_denied("external", (b"x-envoy-external-address", b"192.0.2.1")) == is_denied("unescaped")
+def test_a_deny_covers_every_reading(path, is_denied):
+    policy = Policy(DENIES_ADMIN, default_allow=True, http=True)
+    assert policy.verdict("web", request(path)).allowed != is_denied
 
 
 def test_audit_mode_reports_a_reading_that_it_would_deny():
-    verdict = Policy(DENIES_ADMIN, default_allow=True, http=True, audit=True, readings="strict").verdict(
-        "web", request("//admin")
-    )
+    verdict = Policy(DENIES_ADMIN, default_allow=True, http=True, audit=True).verdict("web", request("//admin"))
     assert (verdict.allowed, verdict.audit_denied) == (True, True)
 
 

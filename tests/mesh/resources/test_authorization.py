@@ -11,6 +11,7 @@ from mesh.resources.document import Document
 from mesh.resources.istio.authorization import at_port, policy_of, with_policies
 from mesh.resources.kinds import KINDS
 from mesh.resources.schema import validate_schema
+from tests.support.resources.readings import readings_of
 from tests.support.sidecars.policy_cases import SERVICE, SOURCES, make_case, make_rules, oracle
 
 SPEC = next(kind.spec for kind in KINDS if kind.name == "AuthorizationPolicy")
@@ -97,10 +98,8 @@ def test_verdicts_agree_with_a_naive_evaluator(seed):
         }
         for _ in range(10):
             case = make_case(rng, intentions, repeats=False)
-            assert both[case.default_allow].verdict(case.source, case.head).allowed is expected(policies, case), (
-                policies,
-                case,
-            )
+            is_allowed = all(expected(policies, reading) for reading in readings_of(case))
+            assert both[case.default_allow].verdict(case.source, case.head).allowed is is_allowed, (policies, case)
 
 
 def head(path=b"/"):
