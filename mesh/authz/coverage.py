@@ -29,8 +29,8 @@ def describe_gaps(
         )
     if uncounted := dict.fromkeys(one.service for one in relevant if not one.counts_open):
         yield (
-            f"open connections to {_listed(uncounted)} may be missing: an agent or a worker runs an earlier release, "
-            "or an Envoy is disconnected or has only just connected"
+            f"open connections to {_listed(uncounted)} may be missing: an Envoy is disconnected or has only just "
+            "connected"
         )
     seconds = {one.service: one.observed_s for one in sorted(relevant, key=lambda one: -one.observed_s)}  # the least
     if short := [f"{name} for {least_s:.0f} s" for name, least_s in sorted(seconds.items()) if least_s < since_s]:

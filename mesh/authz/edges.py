@@ -38,7 +38,7 @@ class ObservedListener(msgspec.Struct, frozen=True):
     observed_s: float
     edges: tuple[Edge, ...]
     left_out: int = 0  # requests on edges that did not fit in the report
-    counts_open: bool = False  # whether `edges` has all open connections; earlier releases count only new ones
+    counts_open: bool = False  # whether `edges` has all open connections, which an Envoy reports only after a while
 
 
 def pair_of(caller: ServiceRef, service: str, outcome: ServiceOutcome, *, http: bool) -> Pair:

@@ -28,7 +28,7 @@ class SourceRule(msgspec.Struct, frozen=True):
     closed.
 
     A deny with `learns_until_s` stands for the default policy during learning. Until that Unix time, it allows the
-    callers that have an identity. Envoy and earlier releases ignore the field, and deny them.
+    callers that have an identity. Envoy ignores the field, and denies them.
     """
 
     source: str
@@ -38,7 +38,7 @@ class SourceRule(msgspec.Struct, frozen=True):
     precedence: int = 9
     policies: tuple[PolicyRules, ...] = ()
     learns_until_s: int = 0
-    is_local: bool = False  # it skips other hosts; older workers treat it as they always have
+    is_local: bool = False  # it skips other hosts
 
     @property
     def needs_http(self) -> bool:

@@ -44,7 +44,7 @@ def _ordered(config: EffectiveConfig, contested: Mapping[str, Definitions], name
     replaced: dict[int, ExternalPort] = {}
     for label, definitions in contested.items():
         visible = [pair for pair in definitions if pair[1].is_exported_to(namespace)]
-        former = _former_entries(visible, namespace)
+        former = _oldest_entries(visible, namespace)
         candidates = sorted(_candidates(label, visible, namespace), key=lambda candidate: candidate[0])
         in_order = [entry for _rank, entry in candidates]
         for entry in in_order:
@@ -74,8 +74,8 @@ def _candidates(label: str, visible: Definitions, namespace: str) -> Iterator[tu
             yield rank, replace(entry, names=(display_name(label),))
 
 
-def _former_entries(visible: Definitions, namespace: str) -> dict[int, ExternalPort]:
-    """Return the entry that 0.8.0 used at each port: for the most specific host, the caller's own, or the oldest."""
+def _oldest_entries(visible: Definitions, namespace: str) -> dict[int, ExternalPort]:
+    """Return by port the entry whose encryption is kept: of the most specific host, the caller's, or the oldest."""
     ordered = sorted(visible, key=lambda pair: (pair[0].wildcard_level, pair[0].namespace != namespace))
     return {entry.port: entry for _definition, entry in reversed(ordered)}
 

@@ -11,7 +11,7 @@ Among resources of one kind, one with a selector comes first, then one for the n
 Authorization policies and JWT providers have no precedence: all that select the workload apply.
 """
 
-from collections.abc import Callable, Container, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from typing import TypeVar
 
 import msgspec
@@ -144,7 +144,7 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
 
     @property
     def logged_statuses(self) -> Sourced[tuple[int, ...] | None]:
-        """The statuses that either direction logs, or None for all. Older workers apply this to both directions."""
+        """The statuses that either direction logs, or None for all."""
         inbound, outbound = self.logged_inbound, self.logged_outbound
         if inbound.value is None or outbound.value is None:
             return Sourced(None)
@@ -161,18 +161,13 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
             (side, own) for side, own in sides.items() if own is not None and own != self.logged_statuses.value
         )
 
-    def logging(
-        self, log: AccessLogConfig, forced: Container[LoggedSide] = ()
-    ) -> tuple[AccessLogConfig, tuple[LoggedSide, ...]]:
-        """Apply the Telemetry settings to the mesh's access log. Return the log and the directions that it records.
-
-        It records the `forced` directions in any case.
-        """
+    def logging(self, log: AccessLogConfig) -> tuple[AccessLogConfig, tuple[LoggedSide, ...]]:
+        """Apply the Telemetry settings to the mesh's access log. Return the log and the directions that it records."""
         wanted: dict[LoggedSide, bool | None] = {
             "inbound": self.logs_inbound.value,
             "outbound": self.logs_outbound.value,
         }
-        sides = tuple(side for side, is_on in wanted.items() if is_on or side in forced or (is_on is None and log.path))
+        sides = tuple(side for side, is_on in wanted.items() if is_on or (is_on is None and log.path))
         if not sides:
             return AccessLogConfig(), tuple(wanted)
         return enabled_log(log), sides

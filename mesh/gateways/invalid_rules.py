@@ -1,7 +1,7 @@
 """The disabling of a gateway's invalid rules. Each responds with 500, and the status of its resource reports that.
 
 No rule is dropped, because its requests could then match a more permissive one. `mesh apply` rejects most invalid
-rules, but an earlier release may have stored them, and an Ingress's rules depend on the other Ingresses of its host.
+rules, but a stored resource may have them, and an Ingress's rules depend on the other Ingresses of its host.
 """
 
 from collections.abc import Iterable, Iterator, Mapping

@@ -54,6 +54,7 @@ from mesh.resources.shared_hosts import SHARED_HOSTS
 from mesh.resources.translate import translate
 from mesh.resources.validity import SECURITY_KINDS
 from mesh.state.config import ConfigTable
+from mesh.state.migrations.resources import plain_entry
 from mesh.traffic.effective import Entries
 from mesh.traffic.fields import Table
 from mesh.traffic.gateways import HTTP_ROUTE, INGRESS, TCP_ROUTE, routed_services
@@ -321,10 +322,10 @@ def may_manage_service(rights: AclAuthorizer, name: str) -> bool:
 
 
 def _as_applied(entry: ConfigEntry) -> Document:
-    """Return the resource in an entry, which must have the form that all releases read alike."""
+    """Return the resource in an entry, which must have the form that `mesh apply` writes, here or in PREVIOUS."""
     document = document_of(entry)
     expected = marked(entry_of(document), folder_of(entry))
-    encoded = (msgspec.json.encode(one.body, order="sorted") for one in (entry, expected))
+    encoded = (msgspec.json.encode(plain_entry(one).body, order="sorted") for one in (entry, expected))
     if entry.name != expected.name or entry.meta != expected.meta or len(set(encoded)) > 1:
         raise _NeedsOperator("it is not stored as `mesh apply` writes it")
     if (labels := overridden_identity(document)) or document.by_operator:

@@ -29,6 +29,7 @@ from mesh.resources.ingress.schemas import INGRESS, INGRESS_CLASS, NAMESPACES_AN
 from mesh.resources.istio.binding import ISTIO_GATEWAY, RULE_FIELDS, bound_gateways, gateway_hosts
 from mesh.resources.istio.gateway import ANY_NAMESPACE, servers_of
 from mesh.resources.shared_hosts import ALL_NAMESPACES, SHARED_HOSTS, SHARING_KINDS, shared_hosts
+from mesh.state.migrations.resources import plain_entry
 from mesh.traffic.effective import Entries
 from mesh.traffic.entries.gateways import HttpRouteEntry, IngressEntry
 from mesh.traffic.fields import Table
@@ -188,7 +189,7 @@ class RouteClaims:
     def _routes(self) -> Iterator[ConfigEntry]:
         for entry in self._stored.values():
             is_route = entry.kind == RESOURCE and entry.name.startswith(ROUTE_PREFIXES)
-            if entry.kind in ENTRY_KINDS or (is_route and GATEWAYS in scopes_of(entry)):
+            if entry.kind in ENTRY_KINDS or (is_route and GATEWAYS in scopes_of(plain_entry(entry))):
                 yield entry
 
     def _held_by(self, entry: ConfigEntry) -> list[Claim]:

@@ -11,7 +11,7 @@ from mesh.model.check import ServiceHealth
 from mesh.traffic.external_hosts import display_name, is_external
 
 UNDEFINED_HOST = "no ServiceEntry defines {}"
-_NO_INSTANCE: Final = "no instance of {} with a sidecar is registered"  # as released
+_NO_INSTANCE: Final = "no instance of {} with a sidecar is registered"  # in a route's status
 _NO_INSTANCE_WITH_FIX: Final = "no instance of {} is in the mesh; correct the name, or start one in the mesh"
 _ADVISORY: Final = ("OverlappingTLSConfig", "InsecureFrontendValidationMode")  # everything is still served
 _BAD_IF_TRUE: Final = ("Conflicted", "PartiallyInvalid", *_ADVISORY)

@@ -1,14 +1,10 @@
 """A Canary resource as it is stored: its split, and the progress that `mesh canary` records in it."""
 
-from typing import Final, Literal
+from typing import Literal
 
 import msgspec
 
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-
-# Earlier releases would switch a service to HTTP for any Canary. One that splits connections is stored under this key,
-# and they find only its host in `spec`, which has no effect.
-CONNECTIONS_SPEC: Final = "connections_spec"
 
 RolloutState = Literal["running", "paused", "finished", "rolled-back"]
 
@@ -71,7 +67,7 @@ def canary_of(entry: ConfigEntry) -> CanarySpec | None:
     if entry.kind != RESOURCE or not entry.name.startswith("Canary/"):
         return None
     try:
-        return msgspec.convert(entry.body.get(CONNECTIONS_SPEC, entry.body.get("spec")), CanarySpec)
+        return msgspec.convert(entry.body.get("spec"), CanarySpec)
     except msgspec.ValidationError:
         return None
 

@@ -9,7 +9,6 @@ from mesh.filters.headers.edits import compile_value
 from mesh.model.pattern_budget import unlimited_patterns
 from mesh.proxy.rule_validation import check_host
 from mesh.resources.schema import Keys, path_of
-from mesh.traffic.fields import Table
 from mesh.traffic.route import Forward, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.validation import InvalidRoute
 
@@ -17,26 +16,14 @@ _NAME_LISTS = frozenset(("headers", "withoutHeaders", "queryParams", "set", "add
 
 
 class Caveat(NamedTuple):
-    """A remark about the field at `keys`.
+    """A remark about the field at `keys`. `mesh apply` rejects an `error` and prints a `note`."""
 
-    `mesh apply` rejects an `error` and prints a `note`. A `change` says how the field's meaning differs from earlier
-    releases, and `mesh analyze` reports it for the resources that those stored.
-    """
-
-    level: Literal["error", "note", "change"]
+    level: Literal["error", "note"]
     keys: Keys
     text: str
 
     def __str__(self) -> str:
         return f"{path_of(self.keys)}: {self.text}"
-
-
-def wildcard_changes(cors: Table, at: Keys) -> Iterator[Caveat]:
-    """Yield a change for each wildcard of a CORS policy that browsers ignored in requests with credentials."""
-    for field in ("allowMethods", "allowHeaders") if cors.flag("allowCredentials") else ():
-        if cors.texts(field) == ("*",):
-            text = "`*` allows whatever a preflight asks for (earlier releases sent a `*`, which browsers ignored)"
-            yield Caveat("change", (*at, field), text)
 
 
 def invalid_rules(rules: tuple[Rule, ...], source: object, keys: Keys) -> Iterator[Caveat]:

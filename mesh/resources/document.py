@@ -9,26 +9,16 @@ from typing import TypeVar, cast
 
 import msgspec
 
-from mesh.filters.ext_authz.stored import PROVIDER_SPEC, spec_without_provider
-from mesh.model.canary import CONNECTIONS_SPEC
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.resources.gateway_api.parents import ROUTE_KINDS, older_route_spec
-from mesh.resources.istio.authorization_older import older_spec
-from mesh.resources.istio.binding import sidecar_spec
+from mesh.state.migrations.resources import for_previous_servers, plain_entry
 from mesh.traffic.fields import Table
 from mesh.traffic.sources import Source
 
 MESH_CONFIG = "MeshConfig"  # mesh-wide settings, whose manifest has no kind
 UNREADABLE = "this agent is too old to read it"  # the note of a resource whose spec is unknown
 
-# Releases without dry runs enforce whatever is in `spec`. They find a policy there that has no effect.
-_DRY_RUN_SPEC = "dry_run_spec"
-# Likewise for releases whose callers have no namespace: `spec` holds a stricter policy that they can read. For releases
-# without gateways, it holds the part of a route that is for sidecars.
-_FULL_SPEC = "full_spec"
-_BY_NAMESPACE = "by_namespace"  # marks a policy that was written for callers with namespaces
+_BY_NAMESPACE = "by_namespace"  # stored in each policy unless it `ignores_namespaces`; agents of PREVIOUS need it too
 _POLICY = "AuthorizationPolicy"
-_ROUTES = "VirtualService"
 _CACHED = "document"  # in the `__dict__` of an entry
 
 ResultT = TypeVar("ResultT")
@@ -38,11 +28,9 @@ class Document(msgspec.Struct, frozen=True, dict=True):
     """An accepted resource. `spec` and `annotations` have the parts that take effect, and `source` is its text.
 
     `notes` describe the fields that have no effect or were dropped. `dry_run` marks an AuthorizationPolicy that is
-    evaluated but not enforced, and `predates_namespaces` one that a release stored which ignored the namespace in a
-    principal. `reviewed` marks a resource that earlier releases read differently, if it was applied with its current
-    meaning. `ignored` has the positions of the notes about parts without effect. It is None if the notes have the
-    wording of 0.4.0, whose servers reject a team's resource that has an unknown field. `by_operator` marks a
-    Telemetry whose writer was authorized to override the labels that name a workload.
+    evaluated but not enforced, and `ignores_namespaces` one whose denials match a principal's name in any namespace.
+    `ignored` has the positions of the notes about parts without effect, or is None if their wording identifies them.
+    `by_operator` marks a Telemetry whose writer was authorized to override the labels that name a workload.
     """
 
     kind: str
@@ -52,9 +40,8 @@ class Document(msgspec.Struct, frozen=True, dict=True):
     source: str = ""
     notes: tuple[str, ...] = ()
     dry_run: bool = False
-    predates_namespaces: bool = False
+    ignores_namespaces: bool = False
     annotations: dict[str, str] = {}
-    reviewed: bool = False
     ignored: tuple[int, ...] | None = None
     by_operator: bool = False
 
@@ -98,34 +85,14 @@ def with_create_index(entry: ConfigEntry, index: int) -> ConfigEntry:
 def entry_of(document: Document) -> ConfigEntry:
     """Return the config entry that stores a resource."""
     body = msgspec.to_builtins(document)
-    for name in ("annotations", "reviewed", "by_operator"):
+    for name in ("annotations", "dry_run", "by_operator"):
         if not body[name]:
-            del body[name]  # the entry stays as earlier releases wrote it
+            del body[name]
     if document.ignored is None:
         del body["ignored"]
-    if not body.pop("predates_namespaces") and document.kind == _POLICY:
+    if not body.pop("ignores_namespaces") and document.kind == _POLICY:
         body[_BY_NAMESPACE] = True
-    if (failing := spec_without_provider(document.kind, body["spec"])) is not None:
-        body |= {"spec": failing, PROVIDER_SPEC: body["spec"]}
-    if document.kind == "Canary" and document.spec.get("connections"):
-        body |= {"spec": {"host": document.spec.get("host")}, CONNECTIONS_SPEC: body["spec"]}
-    if body.pop("dry_run"):
-        body |= {"spec": {"action": "DENY"}, _DRY_RUN_SPEC: body["spec"]}
-    elif (older := _older_spec(document, body["spec"])) is not None:
-        body |= {"spec": older, _FULL_SPEC: body["spec"]}
-    return ConfigEntry(RESOURCE, document.key, body)
-
-
-def _older_spec(document: Document, spec: dict[str, object]) -> dict[str, object] | None:
-    if document.kind == "Telemetry" and "targetRefs" in spec:
-        return {}  # they would apply it to the whole namespace
-    if document.kind in ROUTE_KINDS:
-        return older_route_spec(spec)
-    if document.kind == _ROUTES:
-        return sidecar_spec(spec, document.namespace)
-    if document.kind == "DestinationRule" and "workloadSelector" in spec:
-        return {"host": spec.get("host"), "exportTo": ["~"]}  # earlier releases would apply it to every caller
-    return older_spec(spec) if document.kind == _POLICY else None
+    return for_previous_servers(ConfigEntry(RESOURCE, document.key, body))
 
 
 def document_of(entry: ConfigEntry) -> Document:
@@ -137,17 +104,9 @@ def document_of(entry: ConfigEntry) -> Document:
 
 
 def _read_document(entry: ConfigEntry) -> Document:
-    body = entry.body
-    if _DRY_RUN_SPEC in body:
-        body = {**body, "spec": body[_DRY_RUN_SPEC], "dry_run": True}
+    body = plain_entry(entry).body  # agents and servers of PREVIOUS have other forms
     if body.get("kind") == _POLICY:
-        spec = body.get(_FULL_SPEC, body.get("spec", {}))
-        body = {**body, "spec": spec, "predates_namespaces": _BY_NAMESPACE not in body}
-    elif _FULL_SPEC in body:
-        body = {**body, "spec": body[_FULL_SPEC]}
-    for key in (PROVIDER_SPEC, CONNECTIONS_SPEC):
-        if key in body:
-            body = {**body, "spec": body[key]}
+        body = {**body, "ignores_namespaces": _BY_NAMESPACE not in body}
     try:
         return msgspec.convert(body, Document)
     except msgspec.ValidationError:

@@ -10,7 +10,7 @@ from functools import cached_property
 from typing import Literal
 
 import msgspec
-from msgspec.structs import astuple, replace
+from msgspec.structs import replace
 
 from mesh.errors import ConfigError, InvalidField
 from mesh.filters.ext_authz import ExtAuthzProvider
@@ -75,12 +75,6 @@ class Workload(msgspec.Struct, frozen=True):
     istio_metrics: bool = False
     trace_provider: str | None = None
     requests_max: int | None = None  # inbound
-
-    def or_else(self, other: "Workload") -> "Workload":
-        """Return these settings, with the other's values for those that are not specified."""
-        return Workload(
-            *(theirs if own is None else own for own, theirs in zip(astuple(self), astuple(other), strict=True))
-        )
 
     def may_call(self, service: str, home: str) -> bool:
         """Return whether `calls` includes a service in the namespace `home`, which is `*` for any namespace."""

@@ -77,11 +77,7 @@ class ResponseCounts(msgspec.Struct, frozen=True):
         return least
 
 
-class _LimitOptions(msgspec.Struct, frozen=True, kw_only=True):
-    client_error_increase_max: float = 10.0
-
-
-class Limits(_LimitOptions, frozen=True):
+class Limits(msgspec.Struct, frozen=True):
     """The thresholds of a canary.
 
     They apply from `requests_min` requests on. A `p99_ms_max` of 0 allows any latency. `client_error_increase_max` is
@@ -91,6 +87,7 @@ class Limits(_LimitOptions, frozen=True):
     error_percent_max: float
     p99_ms_max: float
     requests_min: int
+    client_error_increase_max: float = 10.0
 
     def problem(self, seen: ResponseCounts, bounds_ms: Sequence[float]) -> str:
         """Describe the exceeded threshold (error rate or p99). Return "" if there is none or too few requests."""
@@ -200,14 +197,12 @@ class Watch:
 class Analysis:
     """The evaluation of a rollout's steps. A step passes if it has neither a `problem` nor `missing_evidence`.
 
-    With `allows_older`, the counters of agents that report only 5xx responses as errors are evidence too.
-
     Both versions may have streams and long polls, so unfinished requests fail a step only if the new version has more
     of them. `now` is in monotonic seconds.
     """
 
-    def __init__(self, shift: Shift, limits: Limits, bounds_ms: Sequence[float], *, allows_older: bool) -> None:
-        self._shift, self._limits, self._bounds_ms, self._allows_older = shift, limits, bounds_ms, allows_older
+    def __init__(self, shift: Shift, limits: Limits, bounds_ms: Sequence[float]) -> None:
+        self._shift, self._limits, self._bounds_ms = shift, limits, bounds_ms
         self._watches = [Watch(name, connections=shift.connections) for name in (shift.new, shift.old, "")]
         self._new, self._old, self._whole = self._watches
         self._reports: Sequence[TargetReport] = ()
@@ -242,18 +237,6 @@ class Analysis:
     def not_http(self) -> int:
         """The number of connections that were not HTTP, including those from before the rollout."""
         return sum(watch.earlier.not_http + watch.seen.not_http for watch in self._watches)
-
-    @property
-    def older_callers(self) -> str:
-        """The callers whose agents or workers are too old to report every kind of failure."""
-        return _names(report.caller for report in self._reports if report.details is None)
-
-    @property
-    def callers_without_unfinished(self) -> str:
-        """The callers whose agents or workers are too old to report unfinished requests."""
-        return _names(
-            one.caller for one in self._reports if one.requests and (one.details or TargetDetails()).abandoned is None
-        )
 
     @property
     def relaying_callers(self) -> str:
@@ -325,8 +308,6 @@ class Analysis:
         """Explain why the step cannot pass yet, or return "". Call it once for each interval."""
         if self._missing:
             return f"no reports from {_names(self._missing)}; start the agent, or `mesh force-leave` a lost host"
-        if self.older_callers and not self._allows_older:
-            return f"the agents of {self.older_callers} are too old to report gRPC and TCP failures; upgrade them"
         # The requests of the last seconds have yet to finish or to grow old. Later ones would prolong the wait forever.
         awaited_since = self._now if self._awaited_since is None else self._awaited_since
         if unfinished := self._excess_unfinished(self._now - awaited_since):

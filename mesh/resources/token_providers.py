@@ -132,7 +132,7 @@ def providers_named(names: Iterable[str], entries: Entries, warnings: list[str])
             continue
         try:
             provider = jwt_provider(entry)
-        except ConfigError as error:  # stored by a release that did not enforce jwt-providers
+        except ConfigError as error:  # a stored entry may be invalid
             warnings.append(f"no JWT from {name} is accepted: {error}")
             continue
         # Use the intention's spelling of the name, which may differ in case.

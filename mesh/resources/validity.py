@@ -38,7 +38,7 @@ def check_peer_authentication(document: Document) -> None:
 
 
 def dropped_fields(document: Document) -> tuple[str, ...]:
-    """Return the fields that an earlier release dropped from the resource under -warn-only."""
+    """Return the fields that -warn-only has dropped from a stored resource."""
     return tuple(note.partition(LEFT_OUT)[0] for note in document.notes if LEFT_OUT in note)
 
 

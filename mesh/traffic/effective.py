@@ -468,7 +468,7 @@ class ServiceConfig:
 
     @cached_property
     def _placed_rules(self) -> list[DestinationSet]:
-        """The rules by `placement`. They apply to a mesh service, and until 0.8.0 they applied to an external host."""
+        """The rules by `placement`. They apply to a mesh service. An external host keeps only their TLS settings."""
         return (
             self._first_rules(self._is_callers_rule, self._layers)
             or self._first_rules(lambda rule: rule.placement == "service", self._layers)

@@ -9,8 +9,8 @@ The operator's namespaces are the root namespace and `default`, whose rules coun
 A more specific host comes first, except that another namespace's host never precedes a wildcard of the caller or the
 operator.
 
-Until 0.8.0 the oldest entry defined a host. Precedence must not turn a call that was encrypted then into plaintext, so
-`keeping_tls` carries over the TLS settings that would be lost. Nothing else of the displaced namespace applies.
+A newer entry must not turn a call into plaintext that the oldest one would encrypt, so `keeping_tls` carries over the
+TLS settings that would be lost. Nothing else of the displaced namespace applies.
 """
 
 from collections.abc import Iterable, Mapping

@@ -4,7 +4,7 @@ As in Istio, any namespace may route calls to a host, and a route can choose a p
 routes may not do that:
 
 - Those of a team, for other namespaces' calls to a host that the operator defines and encrypts at every port.
-- Those attached to the entry that defines a host, if that is not the oldest. Until 0.8.0 they had no effect.
+- Those attached to the entry that defines a host, if that is not the oldest.
 
 A target counts as encrypted if it is a mesh service, or a port of the same host for which a policy sets TLS.
 """

@@ -25,7 +25,7 @@ from mesh.traffic.policy import Limits, LoadBalancing, OutlierDetection, PoolPol
 from mesh.traffic.route import Forward, RouteTable
 
 SERVICE_TRAFFIC = "service-traffic"
-# Of a rule or its targets. Agents of earlier releases could not enforce them.
+# Of a rule or its targets. Only resources set them.
 INTERNAL_FIELDS = (
     "ext_authz", "skips_ext_authz", "basic_auth", "login", "source_ranges", "port_name", "forwarding", "error_service",
     "caller",

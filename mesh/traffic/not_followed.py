@@ -1,7 +1,6 @@
 """Config entry settings that Mesh does not support. They cause an error or a warning when the entry is written.
 
-An entry that was stored by an earlier version, which accepted the setting, still loads. Sidecars log the settings that
-they ignore in such an entry.
+A stored entry with such a setting still loads. Sidecars log the settings that they ignore in it.
 """
 
 import difflib

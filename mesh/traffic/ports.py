@@ -44,7 +44,7 @@ class Port(msgspec.Struct, frozen=True):
             return self.numbers[0] in listening_ports(instance)
         if named := callable_ports(instance):
             return any(one.name == self.name for one in named)
-        # An older agent reports no port names. Its sidecar serves the default port only.
+        # The sidecar of an instance without port names serves the default port only.
         return self.is_default and application_port(instance) in self.numbers
 
     def number_on(self, instance: Service) -> int:
@@ -185,11 +185,7 @@ def is_within(locality: str, area: str) -> bool:
     return not area or f"{locality}/".startswith(f"{area}/")
 
 
-class _Distributed(TargetPolicy, frozen=True, kw_only=True):
-    distribution: Distribution = ()
-
-
-class TlsPolicy(_Distributed, frozen=True):
+class TlsPolicy(TargetPolicy, frozen=True):
     """A target's policy with the settings that only a DestinationRule has.
 
     The author of a service-traffic entry may not use certificates. `failover_regions` pairs a caller's region with the
@@ -198,6 +194,7 @@ class TlsPolicy(_Distributed, frozen=True):
 
     tls: ClientTls | None = None
     failover_regions: tuple[tuple[str, str], ...] = ()
+    distribution: Distribution = ()
 
 
 class PortLevelPolicy(TlsPolicy, frozen=True):

@@ -87,6 +87,6 @@ def rate_limit_of(given: InstanceRateLimit | PathRateLimit) -> RateLimit | None:
     """Convert `RequestsPerSecond` and `RequestsMaxBurst` to a rate limit. Return None if no rate is set."""
     rate = given.requests_per_second
     if not rate and given.problem and given.problem[0].endswith("RequestsMaxBurst"):
-        return None  # earlier releases stored an invalid burst that has no rate
+        return None  # a stored entry may have an invalid burst and no rate
     burst = given.checked(deep=False).requests_max_burst
     return RateLimit(max(rate, burst), rate, 1.0) if rate else None

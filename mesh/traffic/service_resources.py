@@ -79,16 +79,13 @@ class HostDefinition(msgspec.Struct, frozen=True, kw_only=True):
     has_tls: bool  # its namespace has calls to the host encrypted
 
 
-class _PolicyOrigin(msgspec.Struct, frozen=True, kw_only=True):
-    is_inherited: bool = False  # the rule does not name the service
-
-
-class SelectedPolicy(_PolicyOrigin, frozen=True):
+class SelectedPolicy(msgspec.Struct, frozen=True):
     """The policy of a DestinationRule for the callers with these labels, which include its namespace."""
 
     source: Source
     selector: dict[str, str]
     policy: TargetPolicy
+    is_inherited: bool = False  # the rule does not name the service
 
 
 class ServiceResources(msgspec.Struct, frozen=True, dict=True):

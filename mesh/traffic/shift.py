@@ -19,21 +19,18 @@ from mesh.traffic.validation import WEIGHTS_MAX
 _PARTS = 10_000  # a percentage has two decimals
 
 
-class _ShiftOptions(msgspec.Struct, frozen=True, kw_only=True):
-    connections: bool = False
-    has_ended: bool = False
-
-
-class Shift(_ShiftOptions, frozen=True):
+class Shift(msgspec.Struct, frozen=True):
     """A traffic split between two subsets: `percent` of their combined traffic goes to `new`, the rest to `old`.
 
     TCP connections are split only with `connections`. One that `has_ended` sends everything to one subset, and must
-    not stand in the way of later releases: see `mesh.traffic.chain.Instances`.
+    not stand in the way of further versions: see `mesh.traffic.chain.Instances`.
     """
 
     old: str
     new: str
     percent: float
+    connections: bool = False
+    has_ended: bool = False
 
     def targets(self, service: str) -> tuple[str, str]:
         """Return the route target names of the old and the new subset."""

@@ -21,7 +21,7 @@ from tests.support.host.loopback import loopback_address
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
 from tests.support.peers.socket_peers import Peer
-from tests.tools.record_release import checkout
+from tests.tools.record_release import RELEASES, checkout
 
 ALLOW = {"default_intention_policy": "allow"}
 
@@ -270,9 +270,9 @@ def test_a_gateway_stands_only_for_services_that_its_token_may_write(tmp_path):
         mesh.wait(**call)
 
 
-@pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b"])
 @run_on(WORKERS)
-def test_a_sidecar_of_an_earlier_release_calls_through_a_terminating_gateway(mesh, tmp_path, release):
+def test_a_sidecar_of_the_previous_release_calls_through_a_terminating_gateway(mesh, tmp_path):
+    release = RELEASES[-1]
     flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
     old = AgentProcess(f"old-{release}", tmp_path, *flags, checkout=checkout(release))
     with ExternalServer(name=release) as server:

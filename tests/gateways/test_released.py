@@ -1,8 +1,6 @@
-"""Gateways in a cluster that still has agents of earlier releases."""
+"""Gateways in a cluster that still has agents of the previous release."""
 
 import json
-
-import pytest
 
 from tests.support.agents.processes import AgentProcess
 from tests.support.credentials.secrets import reveals, secret
@@ -19,7 +17,7 @@ from tests.support.resources.egress_manifests import (
     tls_rule,
     virtual_service,
 )
-from tests.tools.record_release import checkout
+from tests.tools.record_release import RELEASES, checkout
 
 pytestmark = needs_history
 
@@ -60,11 +58,10 @@ def new_resources(pem_pair):
     )  # fmt: skip
 
 
-@pytest.mark.parametrize("release", ["0fa52ef", "d954ec0b"])
-def test_an_earlier_sidecar_serves_a_gateway_and_is_not_affected_by_its_resources(tmp_path, release):
+def test_a_previous_sidecar_serves_a_gateway_and_is_not_affected_by_its_resources(tmp_path):
     with gateway_mesh(tmp_path) as mesh:
         flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
-        agent = AgentProcess("old", tmp_path, *flags, checkout=checkout(release))
+        agent = AgentProcess("old", tmp_path, *flags, checkout=checkout(RELEASES[-1]))
         old, certificate = GatewayMesh(agent), CA.issue("shop.test")
         agent.start()
         try:
@@ -84,10 +81,9 @@ def test_an_earlier_sidecar_serves_a_gateway_and_is_not_affected_by_its_resource
             mesh.wait(until=lambda response: response.status in (403, 503))
             assert old.request(9191, gateway="client").backend == "web"
 
-            if release != "0fa52ef":
-                listed = agent.get("/v1/resources")
-                assert "Secret" in {one["Kind"] for one in json.loads(listed)}
-                assert not reveals(listed, certificate.key_pem)
+            listed = agent.get("/v1/resources")
+            assert "Secret" in {one["Kind"] for one in json.loads(listed)}
+            assert not reveals(listed, certificate.key_pem)
         finally:
             agent.kill()
             agent.kill_workers()

@@ -22,7 +22,7 @@ DEREGISTER_AFTER_S_MIN = 60.0
 CHECKS_MAX = 64  # per service
 CHECK_ID_BYTES_MAX = 512
 NODE_DRAINING_ID = "_node_draining"  # the check that the probe port's /drain adds
-RENAMED_PREFIX = "renamed:"  # for a check to which an earlier release gave a reserved ID
+RENAMED_PREFIX = "renamed:"  # for a check in a stored file that has a reserved ID
 _STATUSES = get_args(CheckStatus)
 CHECK_FIELDS = (
     "ID", "CheckID", "Name", "Notes", "ServiceID", "Token", "Status", "ScriptArgs", "Args", "HTTP", "Method", "Header",
@@ -62,7 +62,7 @@ def is_reserved_id(check_id: str) -> bool:
 def _unreserved_id(check_id: str) -> str:
     """Return the ID under which to register a check. Raise InvalidRequest if `check_id` is reserved for Mesh's use.
 
-    In lenient mode (for files that an earlier release accepted), a reserved ID gets a prefix and a warning instead.
+    In lenient mode (for the operator's and the stored files), a reserved ID gets a prefix and a warning instead.
     """
     if not is_reserved_id(check_id):
         return check_id

@@ -161,10 +161,7 @@ class EntryDecoder:
             self._reject(f"'{where}' must be a string: write \"{text}\" in quotes", where)
 
     def _reject(self, problem: str, where: str) -> None:
-        """Record `problem`, which describes invalid input that earlier releases accepted, as a decoding error.
-
-        In lenient mode, which is used for files from those releases, record it as a warning instead.
-        """
+        """Record `problem` as a decoding error, or as a warning in lenient mode, so that existing files still load."""
         try:
             reject_or_warn(MalformedJson(problem))
         except MalformedJson:

@@ -24,7 +24,6 @@ from agent.common.definitions.manifest_text import (
     yaml_root,
 )
 from agent.common.definitions.named_fields import keys_at, parse_with_errors
-from agent.common.parsing.error_texts import cause_of
 from agent.common.parsing.notices import collect_warnings, is_lenient
 from agent.common.parsing.saved_text import InvalidEncoding, saved_text
 from agent.common.parsing.strict_json import (
@@ -62,6 +61,7 @@ from mesh.resources.secret_manifests import has_tls_material, only_tls_material,
 from mesh.resources.stored_credentials import CONFIG_MAP, SECRET, material_of
 from mesh.resources.translate import translate
 from mesh.resources.validity import LEFT_OUT
+from mesh.state.migrations.resources import notes_without_effect
 from mesh.state.validation import ENTRY_KINDS, SINGLETON_NAMES
 from mesh.traffic.expansion import require_few_added
 
@@ -222,7 +222,7 @@ class _Reader:
             self._read_piece(piece, may_be_list=True)
 
     def read_config_maps(self) -> None:
-        """Read Istio's ConfigMap, unless another document has the settings, as releases up to 0.7.0 required."""
+        """Read Istio's ConfigMap, unless another document has the settings."""
         has_settings = (RESOURCE, _SETTINGS.key.lower()) in self.accepted
         for piece in self._config_maps:
             if has_settings:
@@ -471,8 +471,7 @@ class _Reader:
         for error in errors:
             self._reject_at(piece, (*root, *error.keys), _subject(document), error.text)
         notes = (*document.notes, *(restate(str(one), one.text) for one in caveats if one.level == "note"))
-        is_changed = any(one.level == "change" for one in caveats)
-        return None if errors else msgspec.structs.replace(document, notes=notes, reviewed=is_changed)
+        return None if errors else msgspec.structs.replace(document, notes=notes)
 
     def _resource(self, piece: _Piece, kind: Kind, document: Document, spec: object, at: Keys) -> None:
         if self._names_only:
@@ -528,7 +527,7 @@ class _Reader:
 def ignored_notes(document: Document) -> list[str]:
     """Return a stored resource's notes about its parts that have no effect."""
     if document.ignored is None:
-        return [note for note in document.notes if cause_of(note, (Cause.NO_EFFECT,))]
+        return notes_without_effect(document.notes)
     return [note for position, note in enumerate(document.notes) if position in document.ignored]
 
 

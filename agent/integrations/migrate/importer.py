@@ -153,9 +153,7 @@ class Import:
             if not self._options.dry_run and not self._options.default_namespace_only:
                 raise Refused(f"{text}. Pass -default-namespace-only to import the rest")
             warnings.append(f"{text}; only the default ones are imported, with -default-namespace-only")
-        status = self._mesh.call("PUT", "/v1/import/acl", {}, accept=(ACLS_DISABLED, 404)).status_code
-        if status == 404:
-            raise Refused(f"{self._mesh} is too old for an import; upgrade that agent")
+        status = self._mesh.call("PUT", "/v1/import/acl", {}, accept=(ACLS_DISABLED,)).status_code
         if has_acls:
             if status == ACLS_DISABLED:
                 raise Refused("ACLs are off in Mesh. Turn them on (`mesh secure`), or pass -skip=acl")

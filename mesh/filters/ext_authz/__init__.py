@@ -4,7 +4,6 @@
 |---|---|
 | `istio`, `gateway_api`, `consul` | Read each API's form into an `ExtAuthzProvider` |
 | `delegation` | Attaches providers to a listener. The Gateway API's belong to a `Rule` instead. |
-| `stored` | The form of a resource that earlier releases read |
 | `render` | Adds a listener's providers to a proxy's configuration |
 | `filter`, `grpc`, `decision` | Ask a provider, and apply its decision |
 | `subrequest` | The check and the denial of nginx's `auth_request`, for Ingresses |

@@ -2,7 +2,7 @@
 
 A provider is defined in the mesh-wide `extensionProviders`. A CUSTOM AuthorizationPolicy requires it for the requests
 that it matches, and a route's ExtensionRef filter for those of a rule. Such a policy is a denial that only this filter
-lifts (`mesh.filters.ext_authz.delegation`), so sidecars, TCP listeners, Envoy and earlier releases deny its requests.
+lifts (`mesh.filters.ext_authz.delegation`), so sidecars, TCP listeners and Envoy deny its requests.
 
 | Module | Purpose |
 |---|---|

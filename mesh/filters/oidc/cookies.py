@@ -65,7 +65,7 @@ class Cipher:
             return b""
 
     def encrypt(self, data: bytes, context: bytes, appendix: bytes = b"") -> bytes:
-        """Return a cookie's value. Workers of 0.4.0 ignore the `appendix`, because it follows the compressed data."""
+        """Return a cookie's value. The `appendix` is compressed apart from the data."""
         nonce = self._random_bytes(_NONCE_BYTES)
         plain = zlib.compress(data) + (zlib.compress(appendix) if appendix else b"")
         return base64.urlsafe_b64encode(nonce + self._aead.encrypt(nonce, plain, context)).rstrip(b"=")

@@ -9,7 +9,7 @@ from urllib.parse import quote_from_bytes
 import msgspec
 
 from mesh.authz.claim_scope import ClaimScope
-from mesh.filters.oidc import SESSION_S_MAX, Oidc
+from mesh.filters.oidc import Oidc
 from mesh.filters.oidc.cookies import Cipher
 from mesh.http.head import Headers, RequestHead
 from mesh.jwt.callers import claims_of, jwt_headers
@@ -24,7 +24,7 @@ from mesh.oidc.claims import (
     without_unverified_email,
 )
 
-Stored = tuple[str, str, float, float, float]  # all that 0.4.0 reads
+Stored = tuple[str, str, float, float, float]  # the ID token, the refresh token, and the times of `Session`
 Userinfo = dict[str, object] | None  # the claims that the endpoint has added to the ID token, or None if unknown
 _Appendix = tuple[float, Userinfo]
 
@@ -120,15 +120,10 @@ class Session:
 def decrypt_session(cipher: Cipher, cookie: bytes, context: bytes) -> Session | None:
     """Return the session in a cookie, or None if that is invalid."""
     parts = cipher.decrypt(cookie, context)
-    if parts is None:
+    if parts is None or not parts[1]:
         return None
-    stored = msgspec.msgpack.decode(parts[0], type=Stored)
-    if parts[1]:
-        appendix: _Appendix = msgspec.json.decode(parts[1], type=_Appendix)
-        session = Session(stored, appendix[0], appendix[1])
-    else:  # from a worker of 0.4.0, whose sessions with a refresh token all have the same lifetime
-        issued_s = float(str(claims_in(stored[0])["iat"]))
-        session = Session(stored, stored[4] - SESSION_S_MAX if stored[1] else issued_s, None)
+    appendix: _Appendix = msgspec.json.decode(parts[1], type=_Appendix)
+    session = Session(msgspec.msgpack.decode(parts[0], type=Stored), appendix[0], appendix[1])
     session.cookie = cookie
     return session
 

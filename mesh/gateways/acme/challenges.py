@@ -14,7 +14,7 @@ from mesh.errors import ConfigError
 from mesh.gateways.acme.orders import ORDER, order_in
 from mesh.gateways.compiler import serves
 from mesh.gateways.model import Gateway
-from mesh.gateways.reports import CHALLENGES, NO_HTTP, report_in
+from mesh.gateways.reports import CHALLENGES, NO_HTTP
 from mesh.gateways.sites import SITE_PREFIX
 from mesh.model.catalog import Service
 from mesh.model.check import GatewayReport
@@ -81,17 +81,14 @@ def confirmation(config: SidecarConfig, withheld: Responses = ()) -> str:
 
 
 def confirmations(
-    challenges: Responses, outputs: Iterable[tuple[str, GatewayReport | str]], former: Confirmations, now_s: float
+    challenges: Responses, reports: Iterable[tuple[str, GatewayReport | None]], former: Confirmations, now_s: float
 ) -> Confirmations:
-    """Count the instances by their services and reports, or else check outputs. One with neither counts as both.
+    """Count the instances by their services and reports. One without a report counts as serving and as behind.
 
     An instance without an HTTP listener is behind if another instance of its service has one.
     """
     served, unserved = (_digest(challenges), True), (_digest(challenges), False)
-    found = [
-        (fold(service), (report_in(given) if isinstance(given, str) else given).challenges, given == "")
-        for service, given in outputs
-    ]
+    found = [(fold(service), report.challenges if report else (), not report) for service, report in reports]
     with_http = {service for service, held, _ in found if served in held}
     others = [(held, is_silent) for service, held, is_silent in found if service in with_http or unserved not in held]
     serving = sum(served in held or is_silent for held, is_silent in others)

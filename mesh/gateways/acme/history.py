@@ -1,6 +1,6 @@
 """The recent orders for a set of names at one CA. Its rate limits count them whichever Certificate placed them.
 
-A history is stored as a resource of the kind `Order`, which earlier releases also hide and never replicate.
+A history is stored as a resource of the kind `Order`, so it is hidden and never replicated.
 """
 
 from collections.abc import Callable

@@ -32,7 +32,7 @@ from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.effective import Entries
 from mesh.traffic.entries.gateways import ApiGatewayEntry, ApiListener, GatewayTlsSettings, Reference
-from mesh.traffic.fields import Table, whole
+from mesh.traffic.fields import whole
 from mesh.traffic.gateways import API_GATEWAY, route_hostnames
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.route import Rule, VirtualHost
@@ -72,11 +72,6 @@ class ApiGateway:
                 self.sections.append(_section(listener.checked(), body.tls.checked(), entries))
             except ConfigError as error:
                 self.problems.append(false_condition("Accepted", "InvalidListener", str(error), listener.name))
-
-    @property
-    def defaults(self) -> Table:
-        """`default_limits` in the form of release 0.3.0."""
-        return self.default_limits.as_table()
 
     def is_like(self, other: "ApiGateway") -> bool:
         """Return whether the same routes bind to both in the same way."""

@@ -26,7 +26,6 @@ from mesh.traffic.entries.gateways import (
     TcpRouteEntry,
     TcpService,
 )
-from mesh.traffic.fields import Table
 from mesh.traffic.gateways import HTTP_ROUTE
 from mesh.traffic.policy import Timeouts
 from mesh.traffic.route import Rule, VirtualHost, WeightedTarget
@@ -76,11 +75,6 @@ class Route:
             self._compile((HttpRouteEntry if self.is_http else TcpRouteEntry).of(entry).checked(deep=False))
         except ConfigError as error:
             self.problems.append(Located(error, ""))
-
-    @property
-    def limits(self) -> list[tuple[Backend, Table]]:
-        """`service_limits` in the form of release 0.3.0."""
-        return [(backend, limits.as_table()) for backend, limits in self.service_limits]
 
     def _compile(self, body: HttpRouteEntry | TcpRouteEntry) -> None:
         if isinstance(body, HttpRouteEntry):

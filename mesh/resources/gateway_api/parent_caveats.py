@@ -1,7 +1,7 @@
 """Checks of a route that depend on its parents.
 
-A route at a gateway, or without parents, must pass the validation of the API's CRDs. Earlier releases accepted more in
-routes for services, and those manifests still apply.
+A route at a gateway, or without parents, must pass the validation of the API's CRDs. A route for services is
+checked less strictly.
 """
 
 import re

@@ -1,8 +1,4 @@
-"""The parents of a route, and the stored form of routes that have a gateway among them.
-
-A stored parent without `kind` is a service, as it is for earlier releases. Those read every parent as a service, so
-they get a spec without the gateways.
-"""
+"""The parents of a route, and the stored form of their kinds. A stored parent without `kind` is a service."""
 
 import hashlib
 import re
@@ -12,7 +8,7 @@ from typing import Any, Final
 from mesh.names import fold
 from mesh.resources.names import NameScope
 from mesh.traffic.external_hosts import entry_label
-from mesh.traffic.fields import LenientTable, Table
+from mesh.traffic.fields import Table
 
 GROUP: Final = "gateway.networking.k8s.io"
 CORE_GROUPS: Final = ("", "core")
@@ -81,19 +77,6 @@ def _without_service_kinds(value: Any) -> Any:  # noqa: ANN401
     is_service = value.get("kind", "Service") == "Service" and value.get("group", "") in CORE_GROUPS
     implied = ("kind", "group") if is_service else ()
     return {name: _without_service_kinds(member) for name, member in value.items() if name not in implied}
-
-
-def older_route_spec(spec: dict[str, object]) -> dict[str, object] | None:
-    """Return a route's spec for earlier releases, or None if it refers only to services."""
-    table = LenientTable(spec)
-    services = [parent.plain() for parent in service_parents(table) if parent.text("kind") != SERVICE_ENTRY]
-    for rule in table.tables("rules"):
-        mirrors = (one.table("requestMirror").table("backendRef") for one in rule.tables("filters"))
-        if any(one.text("kind") == HOSTNAME for one in (*rule.tables("backendRefs"), *mirrors)):
-            return {}  # they would read the host as a subset of a service
-    if len(services) == len(table.tables("parentRefs")):
-        return None
-    return {**spec, "parentRefs": services} if services else {}
 
 
 def deployed_name(gateway: str) -> str:

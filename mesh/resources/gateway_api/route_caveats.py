@@ -1,11 +1,11 @@
-"""Checks of the Gateway API's routes: its validation, surprising defaults, and changes of meaning."""
+"""Checks of the Gateway API's routes: its validation, and surprising defaults."""
 
 import re
 from collections.abc import Iterator
 from functools import partial
 
 from mesh.causes import no_effect
-from mesh.resources.caveats import Caveat, invalid_rules, wildcard_changes
+from mesh.resources.caveats import Caveat, invalid_rules
 from mesh.resources.document import Document
 from mesh.resources.gateway_api.backends import backend_target, is_hostname
 from mesh.resources.gateway_api.http_route import ranked_rules
@@ -67,23 +67,12 @@ def _repeated_fields(owner: Table, fields: tuple[str, ...], at: Keys) -> Iterato
         names = [one.text("name") for one in owner.tables(field)]
         if len(set(names if field == "queryParams" else map(str.lower, names))) < len(names):
             yield Caveat("note", (*at, field), "a name is repeated, and only its first entry counts")
-            yield Caveat("change", (*at, field), "only the first entry for a name counts (earlier releases used all)")
 
 
 def _check_timeouts(rule: Table, at: Keys) -> Iterator[Caveat]:
     request_s, backend_s = (rule.table("timeouts").duration_s(field) for field in ("request", "backendRequest"))
     if 0 < request_s < backend_s:
         yield Caveat("error", (*at, "timeouts", "backendRequest"), "it must not be longer than `request`")
-    elif backend_s and "retry" not in rule:
-        text = "it limits the whole response (earlier releases limited the time to the response headers)"
-        yield Caveat("change", (*at, "timeouts", "backendRequest"), text)
-    if rule.table("retry").duration_s("backoff"):
-        text = (
-            "it is the shortest time between attempts (earlier releases waited at most this long for the first retry)"
-        )
-        yield Caveat("change", (*at, "retry", "backoff"), text)
-    if "retry" in rule and not rule.table("retry").plain():
-        yield Caveat("change", (*at, "retry"), "resets and timeouts are retried (earlier releases ignored the field)")
 
 
 def _check_backends(rule: Table, at: Keys, traffic: str = "requests") -> Iterator[Caveat]:
@@ -109,9 +98,6 @@ def _check_calls(rule: Table, at: Keys) -> Iterator[Caveat]:
         for field, valid in _GRPC_NAMES.items():
             if not is_regex and method.text(field) and not valid.fullmatch(method.text(field)):
                 yield Caveat("error", (*here, field), f"{method.text(field)!r} is not the name of a gRPC {field}")
-        if "method" in match and (is_regex or "service" not in method):
-            text = "the match with the longest service takes precedence (earlier releases ranked matches as paths)"
-            yield Caveat("change", here, text)
 
 
 def _filter(rule: Table, given: Table, at: Keys) -> Iterator[Caveat]:
@@ -122,11 +108,7 @@ def _filter(rule: Table, given: Table, at: Keys) -> Iterator[Caveat]:
     yield from _repeated_fields(settings, ("set", "add"), at)
     if "path" in settings:
         yield from _new_path(rule, settings.table("path"), (*at, "path"))
-    if field == "requestRedirect" and "port" not in settings and ("scheme" in settings or "hostname" in settings):
-        text = "it leads to the scheme's port, or else the parent's (earlier releases used the request's, or none)"
-        yield Caveat("change", at, text)
     if field == "requestMirror":
-        yield Caveat("change", at, "copies keep their Host header (earlier releases appended -shadow)")
         fraction = settings.table("fraction")
         if fraction.integer("numerator") > (fraction.integer("denominator") or 100):
             yield Caveat("error", (*at, "fraction"), "the numerator must not be greater than the denominator")
@@ -144,8 +126,6 @@ def _new_path(rule: Table, path: Table, at: Keys) -> Iterator[Caveat]:
 
 
 def _check_cors(cors: Table, at: Keys) -> Iterator[Caveat]:
-    yield Caveat("change", at, "the sidecar denies preflights from other origins (earlier releases forwarded them)")
-    yield from wildcard_changes(cors, at)
     for field in ("allowMethods", "allowHeaders"):
         if "*" in cors.texts(field) and len(cors.texts(field)) > 1:
             yield Caveat("error", (*at, field), "`*` cannot be combined with other values")

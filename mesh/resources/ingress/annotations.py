@@ -14,7 +14,6 @@ from mesh.filters.body_limit import LIMIT_BYTES_MAX
 from mesh.traffic.route import Redirect
 
 PREFIX: Final = "nginx.ingress.kubernetes.io/"
-# Earlier releases disable the routes for a name like this one. They would ignore one that begins with `mesh/`.
 LOGIN_ANNOTATION: Final = "ingress.mesh/auth-provider"
 _NUMBER_MAX: Final = 2**31 - 1
 

@@ -15,7 +15,7 @@ from mesh.proxy.external_match import is_ip_address
 from mesh.resources.document import Document
 from mesh.resources.istio.identity_labels import ignored_override
 from mesh.resources.istio.target_refs import with_target_list
-from mesh.resources.istio.telemetry import with_stored_filters
+from mesh.resources.istio.telemetry import with_standard_filters
 from mesh.resources.names import ROOT_NAMESPACE
 from mesh.resources.schema import Keys, Remark
 
@@ -49,13 +49,14 @@ def has_mesh_wide_selector(document: Document) -> bool:
 def stored_form(document: Document) -> Document:
     """Return the resource as it is stored.
 
-    In Istio, the selector of a Sidecar or Telemetry in the root namespace reaches only that namespace. Earlier releases
-    applied it everywhere. Storing the namespace as a label gives a new resource Istio's meaning on every agent, and
-    lifts no restriction that is already stored.
+    In Istio, the selector of a Sidecar or Telemetry in the root namespace reaches only that namespace. A stored
+    selector there reaches every namespace, so the namespace is stored as one more label.
 
     Servers deny a resource with `by_operator` to any caller without mesh:write.
     """
-    document = replace(document, spec=with_stored_filters(document.table), by_operator=bool(ignored_override(document)))
+    document = replace(
+        document, spec=with_standard_filters(document.table), by_operator=bool(ignored_override(document))
+    )
     if not has_mesh_wide_selector(document):
         return replace(document, spec=with_target_list(document.spec))
     field, member = _SELECTORS_BY_KIND[document.kind]

@@ -60,7 +60,7 @@ def policy_of(document: Document) -> AccessPolicy:
     provider = provider_name(spec)
     action: Literal["allow", "deny"] = "deny" if provider or spec.text("action") == "DENY" else "allow"
     rules = tuple(rule_of(rule, action, document.namespace) for rule in spec.tables("rules"))
-    if document.predates_namespaces:
+    if document.ignores_namespaces:
         rules = tuple(replace(rule, callers=tuple(_by_name(one, action) for one in rule.callers)) for rule in rules)
     return AccessPolicy(action, rules, labels, services, document.name, document.dry_run, provider=provider)
 
@@ -68,7 +68,7 @@ def policy_of(document: Document) -> AccessPolicy:
 def _by_name(callers: Callers, action: str) -> Callers:
     """Return the callers with each list that denies services changed to match by service name, in every namespace.
 
-    A policy written before namespaces were part of an identity relies on that. An upgrade must not allow more callers.
+    A policy that is stored without the mark `by_namespace` relies on that, and would otherwise allow more callers.
     """
     named: list[str] = []
     excluded: list[str] = []

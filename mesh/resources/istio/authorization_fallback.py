@@ -1,8 +1,8 @@
 """The rules in effect for a stored AuthorizationPolicy that has invalid values.
 
-Earlier releases and Istio accept values that `authorization_rules` rejects, such as the path `/api/*/admin`. Only the
-part with such a value fails closed, so the rest of the policy still works after an upgrade: in an ALLOW policy that
-part matches no request, and in a DENY policy it matches every request.
+Istio accepts values that `authorization_rules` rejects, such as the path `/api/*/admin`, and a stored policy may have
+them. Only the part with such a value fails closed, so the rest of the policy still works: in an ALLOW policy that part
+matches no request, and in a DENY policy it matches every request.
 """
 
 from collections.abc import Iterator

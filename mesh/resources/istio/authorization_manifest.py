@@ -54,23 +54,9 @@ def is_dry_run(manifest: Mapping[str, object]) -> bool:
 
 
 def is_enforced_dry_run(document: Document) -> bool:
-    """Return whether a release without dry runs stored the policy with the annotation, so that it is enforced."""
+    """Return whether a policy has the annotation only in its text, so that it is enforced."""
     found = _ANNOTATION.search(document.source)
     return found is not None and found[1] in _TRUE and not document.dry_run
-
-
-def has_newer_forms(document: Document) -> bool:
-    """Return whether the policy uses a form that the first release with policies cannot read."""
-    for keys, value in _walk(document.spec, ("spec",)):
-        if keys[-1] == "notPrincipals" and isinstance(value, list | tuple) and "*" in value:
-            return True
-        if keys[-2:-1] == ("when",) and isinstance(value, Mapping) and _is_newer_condition(value):
-            return True
-    return False
-
-
-def _is_newer_condition(condition: Mapping[str, object]) -> bool:
-    return condition.get("key") == "destination.port" or {"values", "notValues"} <= condition.keys()
 
 
 def namespace_warnings(document: Document) -> Iterator[str]:

@@ -1,7 +1,7 @@
 """The proxies that a VirtualService applies to: sidecars, which it calls `mesh`, and the Gateways that it names."""
 
 import re
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator
 from typing import Final
 
 from mesh.errors import ConfigError, InvalidField
@@ -122,23 +122,3 @@ def _remaining_fields(match: Table, field: str, proxy: str) -> dict[str, object]
     if proxy != MESH:
         decided += ("port", *(SOURCE_FIELDS if ignores_source(match, field) else ()))
     return {name: value for name, value in match.plain().items() if name not in decided}
-
-
-def sidecar_spec(spec: Mapping[str, object], namespace: str) -> dict[str, object] | None:
-    """Return the part of a VirtualService that releases without gateways may apply, or None if that is all of it."""
-    try:
-        return _sidecar_part(Table(spec, "spec"), namespace)
-    except ConfigError:
-        return {"hosts": []} if spec.get("gateways") else None
-
-
-def _sidecar_part(table: Table, namespace: str) -> dict[str, object] | None:
-    matches = (match for _keys, match in matches_of(table))
-    names_gateway = any(name != MESH for owner in (table, *matches) for name in owner.texts("gateways"))
-    if not names_gateway and not any("delegate" in rule for rule in table.tables("http")):
-        return None
-    if not applies_to_sidecars(table):
-        return {"hosts": []}
-    rules = {field: [rule.plain() for _n, rule in rules_at(table, field, MESH, namespace)] for field in RULE_FIELDS}
-    hosts = [host for host in table.texts("hosts") if is_service_host(host)]
-    return {**{name: value for name, value in table.plain().items() if name != "gateways"}, **rules, "hosts": hosts}

@@ -11,7 +11,7 @@ from mesh.resources.document import Document
 
 CALLER: Final = "mesh/caller"
 CALLER_KINDS: Final = ("ServiceEntry", "Sidecar")
-# In such an entry, it follows a name without a dot. Routes, intentions and earlier releases take that for a service.
+# In such an entry, it follows a name without a dot. Routes and intentions take that for a service.
 SHORT_NAME_SUFFIX: Final = ".short-name.invalid"
 
 

@@ -1,7 +1,7 @@
 """The ServiceEntries that stand for a Kubernetes cluster's Services outside the mesh.
 
 Istio's registry has every Service, so REGISTRY_ONLY does not block them. Such an entry only lets the pods of its own
-cluster connect to its addresses, and costs no listener. Earlier releases read it as an ordinary TCP entry.
+cluster connect to its addresses, and costs no listener.
 """
 
 from collections.abc import Iterable

@@ -77,11 +77,7 @@ class ExternalPort(msgspec.Struct, frozen=True):
         return self.export_to is None or namespace in self.export_to
 
 
-class _EndpointOptions(msgspec.Struct, frozen=True, kw_only=True):
-    service_account: str = ""
-
-
-class Endpoint(_EndpointOptions, frozen=True):
+class Endpoint(msgspec.Struct, frozen=True):
     """An endpoint of an external service. `ports` is keyed by the port names of the ServiceEntry."""
 
     address: str
@@ -89,6 +85,7 @@ class Endpoint(_EndpointOptions, frozen=True):
     labels: dict[str, str]
     weight: int
     locality: str
+    service_account: str = ""
 
     def place(self, port: Table) -> ExternalEndpoint:
         """Return the endpoint's destination for one port of a ServiceEntry."""

@@ -28,13 +28,11 @@ def caveats(document: Document) -> Iterator[Caveat]:
                 "match, and not the whole port as in Istio; list any others in `addresses`"
             )
             yield Caveat("note", at, text)
-        if protocol not in ("tcp", "tls"):
-            yield Caveat("change", at, "sidecars parse its requests (earlier releases relayed this port as TCP)")
-    if text := mtls_note(document):
+    if text := _mtls_note(document):
         yield Caveat("note", ("spec", "location"), text)
 
 
-def mtls_note(document: Document) -> str:
+def _mtls_note(document: Document) -> str:
     """Return how the endpoints of a ServiceEntry are called, or "" if the entry asks for no mTLS."""
     spec = document.table
     endpoints = [endpoint_of(one) for one in spec.tables("endpoints")]

@@ -36,7 +36,7 @@ def require_targets(spec: Table) -> None:
 
 
 def with_target_list(spec: dict[str, object]) -> dict[str, object]:
-    """Return the spec with `targetRefs` in place of `targetRef`, which earlier releases would ignore."""
+    """Return the spec with `targetRefs` in place of `targetRef`, as it is stored."""
     if "targetRef" not in spec:
         return spec
     return {name: value for name, value in spec.items() if name != "targetRef"} | {"targetRefs": [spec["targetRef"]]}

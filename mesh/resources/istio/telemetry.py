@@ -10,8 +10,6 @@ from mesh.proxy.sidecar_config import LogFilter, LoggedSide
 from mesh.resources.istio.log_filter import log_filter
 from mesh.traffic.fields import Table
 
-STORED_FILTER = "requestFilter"
-_EVERY_STATUS = "response.code >= 0"  # releases up to 0.7.0 log every request and connection for it
 _SIDES: dict[str, tuple[LoggedSide, ...]] = {"SERVER": ("inbound",), "CLIENT": ("outbound",)}
 
 
@@ -50,28 +48,23 @@ def log_rules(spec: Table) -> tuple[LogRule, ...]:
     )
 
 
-def with_stored_filters(spec: Table) -> dict[str, object]:
-    """Return a valid spec with its filters in forms that earlier releases parse. They would skip all of it otherwise.
-
-    Releases up to 0.7.0 parse only comparisons of the status, and do not read STORED_FILTER. In place of another filter
-    they find one that logs everything, because they would inherit a filter where they find none.
-    """
+def with_standard_filters(spec: Table) -> dict[str, object]:
+    """Return a valid spec with its filters in their standard form. A comparison of statuses is stored as written."""
     entries = []
     for entry in spec.tables("accessLogging"):
         stored, expression = entry.plain(), _expression(entry)
         if expression and not is_status_comparison(expression):
-            stored["filter"] = {"expression": _EVERY_STATUS}
-            stored[STORED_FILTER] = {"expression": standard_form(expression)}
+            stored["filter"] = {"expression": standard_form(expression)}
         entries.append(stored)
     return spec.plain() | ({"accessLogging": entries} if entries else {})
 
 
 def _expression(entry: Table) -> str:
-    return entry.table(STORED_FILTER if STORED_FILTER in entry else "filter").text("expression")
+    return entry.table("filter").text("expression")
 
 
 def _filter(entry: Table) -> LogFilter | None:
-    if "filter" not in entry and STORED_FILTER not in entry:
+    if "filter" not in entry:
         return None
     try:
         return log_filter(_expression(entry))

@@ -1,12 +1,12 @@
-"""Checks of a VirtualService's HTTP rules: Istio's validation, surprising defaults, and changes of meaning."""
+"""Checks of a VirtualService's HTTP rules: Istio's validation, and surprising defaults."""
 
 from collections.abc import Iterator
 
 from mesh.causes import no_effect
-from mesh.resources.caveats import Caveat, invalid_rules, wildcard_changes
+from mesh.resources.caveats import Caveat, invalid_rules
 from mesh.resources.document import Document
 from mesh.resources.istio import binding
-from mesh.resources.istio.virtual_service import claim_attribute, matches_empty, rules_of
+from mesh.resources.istio.virtual_service import claim_attribute, rules_of
 from mesh.resources.names import NameScope
 from mesh.resources.route_headers import HOST_HEADERS
 from mesh.resources.schema import Keys
@@ -86,11 +86,6 @@ def _check_bindings(spec: Table, namespace: str) -> Iterator[Caveat]:
                 yield Caveat("note", ("spec", *keys, field), "gateways ignore this condition, as in Istio")
 
 
-def _changed_meaning(keys: Keys, now: str, before: str) -> Iterator[Caveat]:
-    yield Caveat("note", keys, now)
-    yield Caveat("change", keys, f"{now} (earlier releases {before})")
-
-
 def _check_actions(route: Table, at: Keys) -> Iterator[Caveat]:
     for field in _ONLY_FORWARDED:
         if field in route and "route" not in route:
@@ -102,13 +97,8 @@ def _check_actions(route: Table, at: Keys) -> Iterator[Caveat]:
         yield Caveat("error", (*at, "rewrite"), "one of uri, uriRegexRewrite or authority is required")
     if "redirect" in route and not route.table("redirect").plain().keys() - {"redirectCode"}:
         yield Caveat("error", (*at, "redirect"), "it would loop; set uri, prefixRewrite, authority, scheme or port")
-    if route.table("redirect").text("derivePort") == "FROM_REQUEST_PORT" and "authority" in route.table("redirect"):
-        yield Caveat("change", (*at, "redirect"), "it keeps the request's port (earlier releases dropped it)")
     if "mirror" in route and route.tables("mirrors"):
         yield Caveat("error", (*at, "mirrors"), "mirror and mirrors are mutually exclusive")
-    for field in ("mirror", "mirrors"):
-        if route.plain().get(field):
-            yield Caveat("change", (*at, field), "copies keep their Host header (earlier releases appended -shadow)")
     for field in ("mirrorPercentage", "mirrorPercent"):
         if field in route and "mirror" not in route:
             yield Caveat("note", (*at, field), no_effect("this field has no effect without `mirror`"))
@@ -120,8 +110,8 @@ def _fault_caveats(route: Table, at: Keys) -> Iterator[Caveat]:
         yield Caveat("note", (*at, "fault"), no_effect("this field has no effect without `delay` or `abort`"))
     for field in fault.plain():
         if fault.table(field).plain().keys().isdisjoint(("percentage", "percent")):
-            now = "without `percentage` it applies to no request, as in Istio"
-            yield from _changed_meaning((*at, "fault", field), now, "applied it to every request")
+            text = "without `percentage` it applies to no request, as in Istio"
+            yield Caveat("note", (*at, "fault", field), text)
 
 
 def _check_attempts(retries: Table, at: Keys) -> Iterator[Caveat]:
@@ -132,30 +122,25 @@ def _check_attempts(retries: Table, at: Keys) -> Iterator[Caveat]:
             "error", (*at, unused[0]), "retries are disabled; set `attempts` to 1 or more, or remove this field"
         )
     if "attempts" not in retries:
-        yield from _changed_meaning(at, "without `attempts` no request is retried, as in Istio", "retried twice")
+        yield Caveat("note", at, "without `attempts` no request is retried, as in Istio")
 
 
 def _check_codes(owner: Table, at: Keys) -> Iterator[Caveat]:
     words = [word.strip() for word in owner.table("retries").text("retryOn").split(",")]
     if "retriable-status-codes" in words and not any(word.isdecimal() for word in words):
-        now = "retriable-status-codes retries only the codes in this list, and it has none, such as 503"
-        yield from _changed_meaning((*at, "retries", "retryOn"), now, "retried 503")
+        text = "retriable-status-codes retries only the codes in this list, and it has none, such as 503"
+        yield Caveat("note", (*at, "retries", "retryOn"), text)
 
 
-def _edited_headers(owner: Table, direction: str) -> set[str]:
-    edits = owner.table("headers").table(direction)
+def _edited_headers(route: Table) -> set[str]:
+    edits = route.table("headers").table("request")
     names = (*edits.texts("remove"), *(name for verb in ("set", "add") for name, _value in edits.text_map(verb)))
     return {name.lower() for name in names}
 
 
 def _check_headers(route: Table, at: Keys) -> Iterator[Caveat]:
-    if route.table("rewrite").text("authority") and not _edited_headers(route, "request").isdisjoint(HOST_HEADERS):
+    if route.table("rewrite").text("authority") and not _edited_headers(route).isdisjoint(HOST_HEADERS):
         yield Caveat("error", (*at, "rewrite", "authority"), "`headers` also sets the host; remove one of the two")
-    destinations = route.tables("route")
-    for direction in ("request", "response") if len(destinations) == 1 else ():
-        if both := _edited_headers(route, direction) & _edited_headers(destinations[0], direction):
-            text = f"the destination's value of {min(both)} wins (earlier releases applied the rule's edits last)"
-            yield Caveat("change", (*at, "route", 0, "headers", direction), text)
 
 
 def _check_cors(route: Table, at: Keys) -> Iterator[Caveat]:
@@ -166,26 +151,19 @@ def _check_cors(route: Table, at: Keys) -> Iterator[Caveat]:
     for number, origin in enumerate(cors.tables("allowOrigins")):
         if not any(origin.plain().values()):
             yield Caveat("error", (*at, "allowOrigins", number), "the value is empty; use `exact: '*'` for any origin")
-    yield from wildcard_changes(cors, at)
 
 
 def _match(match: Table, at: Keys) -> Iterator[Caveat]:
     if match.flag("ignoreUriCase") and "regex" in match.table("uri"):
-        now = "it does not apply to a regex, as in Istio; start the regex with (?i)"
-        yield from _changed_meaning((*at, "ignoreUriCase"), now, "applied it")
+        text = "it does not apply to a regex, as in Istio; start the regex with (?i)"
+        yield Caveat("note", (*at, "ignoreUriCase"), text)
     method = match.table("method").text("exact")
     if method != method.upper():
-        now = f"methods are case-sensitive, so {method!r} does not match {method.upper()}"
-        yield from _changed_meaning((*at, "method", "exact"), now, "converted it to upper case")
-    if "authority" in match:
-        text = "it matches the whole Host header (earlier releases ignored its port and its case)"
-        yield Caveat("change", (*at, "authority"), text)
+        text = f"methods are case-sensitive, so {method!r} does not match {method.upper()}"
+        yield Caveat("note", (*at, "method", "exact"), text)
     compared: list[tuple[Keys, Table]] = [((field,), match.table(field)) for field in ("scheme", "method", "authority")]
     for field in ("headers", "withoutHeaders", "queryParams"):
         compared += (((field, name), one) for name, one in match.named_tables(field).items())
     for keys, one in compared:
         if one.plain() == {"prefix": ""}:
             yield Caveat("note", (*at, *keys, "prefix"), "an empty prefix matches any value; Istio rejects it")
-        elif keys[0] == "withoutHeaders" and matches_empty(one) and not claim_attribute(str(keys[1])):
-            text = "a missing header counts as an empty one, so the rule skips it (earlier releases matched it)"
-            yield Caveat("change", (*at, *keys), text)

@@ -54,7 +54,7 @@ SIDECAR = Fields(
 )
 
 _PLAINTEXT = "without a service account or a SPIFFE ID, `mesh apply` notes that calls are in plaintext"
-_IDENTITY = WithNote(TEXT, "it needs `location: MESH_INTERNAL`", told=False)  # `mtls_note` reports both
+_IDENTITY = WithNote(TEXT, "it needs `location: MESH_INTERNAL`", told=False)  # `service_entry_caveats` reports both
 _PORTS = ByName(PORT)
 SERVICE_ENTRY = Fields(
     {

@@ -13,6 +13,7 @@ from typing import TYPE_CHECKING, Final
 
 from mesh.model.formats import Level
 from mesh.state.migrations.defaults import migrate_defaults
+from mesh.state.migrations.resources import migrate_resources
 from mesh.state.watch import WatchKey
 
 if TYPE_CHECKING:
@@ -33,6 +34,7 @@ _STEPS: Final[tuple[tuple[int, Callable[["Store", int, set[WatchKey]], None]], .
     (Level.LABEL_CALLERS, _attribute_intentions),
     (Level.AUTOMATIC_INTENTIONS_YIELD, _yield_to_primary),
     (Level.ONE_SET_OF_DEFAULTS, migrate_defaults),
+    (Level.ONE_SET_OF_DEFAULTS, migrate_resources),
 )
 
 

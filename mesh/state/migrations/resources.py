@@ -6,7 +6,7 @@ therefore call `plain_entry`, and the release after this one must run the step a
 would make such an agent find a difference, and write it again, each time that it compares.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from typing import TYPE_CHECKING, Final
 
 from msgspec.structs import replace
@@ -61,9 +61,15 @@ def for_previous_servers(entry: ConfigEntry) -> ConfigEntry:
     return replace(entry, body={**entry.body, "full_spec": spec}) if is_needed else entry
 
 
+def notes_without_effect(notes: Iterable[str]) -> list[str]:
+    """Return the notes about parts without effect, for a resource that is stored without their positions."""
+    return [note for note in notes if "no effect" in note]
+
+
 def _plain_body(entry: ConfigEntry) -> dict[str, object]:
     body = {key: value for key, value in entry.body.items() if key not in _OLD_KEYS}
-    body |= {"spec": entry.body[key] for key in _REAL_SPECS if key in entry.body}
+    if real_specs := [entry.body[key] for key in _REAL_SPECS if key in entry.body]:
+        body["spec"] = real_specs[-1]
     if "dry_run_spec" in entry.body:
         body["dry_run"] = True
     spec = body.get("spec")

@@ -73,10 +73,6 @@ class Settings(msgspec.Struct, frozen=True, rename=_json_name):
     def __bool__(self) -> bool:
         return self.json is not None
 
-    def as_table(self) -> Table:
-        """Return the object as it is stored."""
-        return Table(self.json, self.where)
-
     def checked(self, *, deep: bool = True) -> Self:
         """Return the object. Raise InvalidField if one of its fields is invalid or, if `deep`, one at any depth."""
         if problem := self.problem or (deep and self.inner_problem):

@@ -9,7 +9,7 @@ from mesh.authz.peers import peer_caller, with_peers
 from mesh.authz.rules import source_rules
 from mesh.model.command import ConfigEntrySet, FormatsBegin
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.formats import LEVEL, knows, level_of
+from mesh.model.formats import LEVEL
 from mesh.model.intention import Intention
 from tests.mesh.state.state_log import Log
 
@@ -66,7 +66,6 @@ def test_an_entry_keeps_equal_names_of_different_clusters_apart_once_all_servers
     sources = [{"Name": "web", "Action": "deny"}, {"Name": "web", "Peer": "east", "Action": "allow"}]
     sources.append({"Name": "*", "Peer": "east", "Action": "deny"})
     command, log = ConfigEntrySet(ConfigEntry("service-intentions", "api", {"Sources": sources})), Log()
-    assert knows(level_of(command), "service-intentions Peer")
     assert "Peer is not supported" in log.rejection(command)
     log.apply(FormatsBegin(LEVEL))
     assert log.apply(command).ok

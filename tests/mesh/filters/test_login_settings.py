@@ -1,7 +1,5 @@
 """The Secrets, the providers and the route filters of logins, as they are applied."""
 
-import json
-
 import pytest
 
 from mesh.errors import PermissionDenied
@@ -12,10 +10,8 @@ from mesh.gateways.resource_access import require_resources
 from mesh.model.private_keys import private_key_of, same_contents, without_private_key
 from mesh.traffic.credentials import CredentialRef
 from tests.support.gateways.gateway_api import read, route
-from tests.support.host.needs import needs_history
 from tests.support.resources import login
 from tests.support.state.acl_states import rights
-from tests.tools.record_release import run_in_release
 
 SHA = login.HASHES["sha"]
 RULE = login.protected("/admin", "Secret", "users")
@@ -112,18 +108,3 @@ def test_a_team_needs_the_permission_for_the_secret_of_its_route():
     require_resources({}, rights("service:write:api", "service:write:/ns/default/secret/users"), written)
     with pytest.raises(PermissionDenied, match="/ns/default/secret/users"):
         require_resources({}, rights("service:write:api"), written)
-
-
-OLD_AGENT = """
-import json, sys
-from mesh.model.config_entry import ConfigEntry
-from mesh.resources.document import document_of
-print(json.dumps(document_of(ConfigEntry("resource", "a/b/c", json.load(sys.stdin))).spec["rules"]))
-"""
-
-
-@needs_history
-@pytest.mark.slow
-def test_an_agent_of_the_last_release_reads_a_rule_without_a_backend():
-    body = json.dumps(accepted(route("api", RULE)).entry.body).encode()
-    assert json.loads(run_in_release("17cc1e85", OLD_AGENT, body)) == [{"matches": RULE["matches"]}]

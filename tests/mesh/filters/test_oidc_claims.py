@@ -184,7 +184,7 @@ def test_without_its_userinfo_a_login_fails_only_if_a_claim_is_needed(response, 
     assert (world.log_in().status, world.request().status, world.sent) == (302, 200, [])
 
 
-def test_a_session_passes_between_this_release_and_0_4_0():
+def test_a_session_without_the_time_of_its_login_is_invalid():
     info, context = f"mesh login 1 sso {ISSUER} mesh".encode(), b"session shop.test "
     aead = AESGCM(HKDF(SHA256(), 32, None, info).derive(login.COOKIE_SECRET.encode()))
     world = configured(has_userinfo=True)
@@ -194,9 +194,9 @@ def test_a_session_passes_between_this_release_and_0_4_0():
     data = zlib.decompress(aead.decrypt(raw[:12], raw[12:], context))
     stored = msgspec.msgpack.decode(data, type=tuple[str, str, float, float, float])
     assert stored[4] == world.now_s + SESSION_S_MAX
-    older = bytes(12) + aead.encrypt(bytes(12), zlib.compress(data), context)
-    world.cookies[SESSION] = base64.urlsafe_b64encode(older).decode().rstrip("=")
-    assert (world.request().status, world.request(worker=world.new_worker(tests=["groups"])).status) == (200, 401)
+    shortened = bytes(12) + aead.encrypt(bytes(12), zlib.compress(data), context)
+    world.cookies[SESSION] = base64.urlsafe_b64encode(shortened).decode().rstrip("=")
+    assert world.request().status == 401
 
 
 def test_a_list_is_joined_so_that_no_item_counts_as_two():

@@ -11,7 +11,7 @@ from msgspec.structs import replace
 from agent.common.definitions.certificate_check import require_stored_key
 from agent.common.definitions.resources import read_resources
 from mesh.gateways.acme import schedule
-from mesh.gateways.acme.challenges import Confirmations, confirmation, confirmations
+from mesh.gateways.acme.challenges import Confirmations, confirmations, confirmed
 from mesh.gateways.acme.history import history_after, history_document, history_for, limited_order
 from mesh.gateways.acme.orders import (
     Challenge,
@@ -37,8 +37,7 @@ from mesh.gateways.acme.schedule import (
 )
 from mesh.gateways.acme.status import certificate_conditions
 from mesh.gateways.resource_access import TEAM_KINDS, may_manage
-from mesh.model.command import EntriesApply
-from mesh.model.formats import knows, level_of
+from mesh.model.check import GatewayReport
 from mesh.model.private_keys import same_contents, without_private_key
 from mesh.proxy.sidecar_config import FilterChain
 from mesh.resources.document import document_of
@@ -284,15 +283,15 @@ def test_validation_waits_for_the_gateways():
 def test_a_gateway_also_confirms_the_challenges_that_it_leaves_to_others():
     own, other = ("b", "b.print"), ("a", "a.print")
     config = SimpleNamespace(acme_challenges=(own,), gateway=[SimpleNamespace(chains=[FilterChain("a", "http")])])
-    outputs = [("edge", confirmation(config, (other,)))]
+    outputs = [("edge", GatewayReport(challenges=(confirmed(config, (other,)),)))]
     assert confirmations((other, own), outputs, Confirmations(), 1.0) == Confirmations(1, 0, 1.0)
 
 
 def test_an_old_order_waits_until_a_new_http_listener_has_reached_every_instance_of_the_service():
     challenges, simulation = (("token", "token.print"),), Simulation().run(HOUR_S, Confirmations())
     tcp, http = (
-        confirmation(SimpleNamespace(acme_challenges=challenges, gateway=[SimpleNamespace(chains=[chain])]))
-        for chain in (FilterChain("a", "tcp"), FilterChain("a", "http"))
+        GatewayReport(challenges=(confirmed(SimpleNamespace(acme_challenges=challenges, gateway=[listener])),))
+        for listener in (SimpleNamespace(chains=[FilterChain("a", protocol)]) for protocol in ("tcp", "http"))
     )
 
     def count(*outputs, former=SERVING):
@@ -457,10 +456,8 @@ def test_an_annotation_requests_no_name_that_its_wildcard_covers():
     assert request_of(edge, SOLVERS).certificate.names == hosts[:2]
 
 
-def test_an_issuer_with_dns_or_a_binding_waits_for_all_servers():
+def test_an_issuer_with_a_binding_has_its_own_account():
     bound = with_acme(externalAccountBinding={"keyID": "a", "keySecretRef": {"name": "a", "key": "a"}})
-    levels = [level_of(EntriesApply(entries_of(json.dumps(one)))) for one in (ISSUER, SOLVERS, bound)]
-    assert [knows(one, "DNS-01 and external account binding") for one in levels] == [False, True, True]
     assert request_of(by=bound).account != request_of().account == request_of(by=SOLVERS).account
 
 
@@ -547,6 +544,5 @@ def test_only_a_marked_secret_is_stored_for_issuers_and_reads_show_only_the_name
     read = without_private_key(entry)
     assert (entries_of(document_of(read).source), value_in(document_of(read), "key")) == ((read,), "")
     require_stored_key(read, read)  # applying what was read keeps the values
-    assert knows(level_of(EntriesApply((entry,))), "DNS-01 and external account binding")
     (rotated,) = entries_of(json.dumps(marked | {"stringData": {"key": "other"}}))
     assert not same_contents(rotated, read)

@@ -249,13 +249,7 @@ def test_a_policy_that_targets_a_gateway_selects_only_its_service(target):
         applied = len(found.authorization), len(found.authentication), found.trace_sampling.value is not None
         assert applied == (expected,) * 3
     assert all(label_scope("app", "edge") in scopes_of(entry) for entry in cluster.entries.values())
-    # Earlier releases know only the list, and not for Telemetry.
-    stored = [entry.body["spec"] for entry in cluster.entries.values()]
-    assert (stored[0], stored[1]["targetRefs"], stored[2]) == (
-        {"targetRefs": [{"name": "edge"}]},
-        [{"name": "edge"}],
-        {},
-    )
+    assert [entry.body["spec"]["targetRefs"] for entry in cluster.entries.values()] == [[{"name": "edge"}]] * 3
 
 
 @pytest.mark.parametrize(("name", "status"), [("expose.shop.example", 503), ("shop", 500)])

@@ -239,11 +239,10 @@ def test_tls_routes_are_chosen_by_their_own_host_names_and_tcp_routes_by_age():
     assert cluster.compiled.statuses[EDGE].attached_routes == {"tls": 4, "tcp": 2}
 
 
-def test_sidecars_and_earlier_releases_see_only_the_service_parents():
+def test_sidecars_see_only_the_service_parents():
     both = route("both", to("shop"), parentRefs=[{"name": "edge"}, {"kind": "Service", "group": "", "name": "api"}])
     only, mixed = (one.entry for one in read(route("only"), both).accepted)
-    assert (only.body["spec"], scopes_of(only)) == ({}, {GATEWAYS})
-    assert mixed.body["spec"]["parentRefs"] == [{"name": "api"}]
+    assert scopes_of(only) == {GATEWAYS}
     assert scopes_of(mixed) == {GATEWAYS, service_scope("api"), service_scope("shop")}
     assert entry_of(document_of(mixed)) == mixed
     cluster = Cluster(gateway(), only, mixed)

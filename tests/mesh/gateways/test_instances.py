@@ -1,18 +1,17 @@
 """One gateway instance: how its listeners share ports, its settings, and the problems that it reports."""
 
 import json
-import random
 
 import pytest
 
 from mesh.effective.compiler import ConfigCompiler
 from mesh.gateways.compiler import GatewayCompiler
 from mesh.gateways.model import Condition, Gateway, Listener, ListenerTls, Status
-from mesh.gateways.reports import CHECK_NAME, ListenerProblem, problems_in
+from mesh.gateways.reports import CHECK_NAME, ListenerProblem
 from mesh.gateways.sockets import sockets_of, virtual_hosts
 from mesh.gateways.status import gateway_status, problems_of, route_status
 from mesh.model.catalog import Node, Service
-from mesh.model.check import Check, ServiceHealth
+from mesh.model.check import Check, GatewayReport, ServiceHealth
 from mesh.proxyconfig.gateway_settings import gateway_settings
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.external_hosts import host_label
@@ -82,17 +81,9 @@ def test_an_invalid_setting_is_named_and_trusts_no_proxy(config, warning):
     assert (settings.edge.trusted_proxies, settings.port_map) == ((), {})
 
 
-@pytest.mark.parametrize("seed", range(20))
-def test_problems_survive_the_output_of_a_check(seed):
-    rng = random.Random(seed)
-    message = "".join(rng.choices(["a", " ", ": ", "/", "listener ", "Invalid: ", "é"], k=12)) + "."
-    source = rng.choice([SOURCE, Source("ingress-gateway", "edge")])
-    problem = ListenerProblem(source, rng.choice(["web", "port 80", ""]), "PortUnavailable", message)
-    assert problems_in(f"other text\n{problem}\n{problem}") == (problem, problem)
-
-
 def instance(*problems, status="warning"):
-    check = Check(node="n1", check_id="c", name=CHECK_NAME, status=status, output="\n".join(map(str, problems)))
+    report = GatewayReport(problems=tuple(problem.reported() for problem in problems))
+    check = Check(node="n1", check_id="c", name=CHECK_NAME, status=status, gateway=report)
     return ServiceHealth(Node("n1", "10.0.0.1"), Service("edge", "edge", kind="api-gateway"), (check,))
 
 

@@ -123,13 +123,10 @@ def test_a_route_for_gateways_does_not_apply_to_sidecars():
 
 
 @pytest.mark.parametrize(("gateways", "expected"), [(["edge"], []), (["edge", "mesh"], ["inner", "all"])])
-def test_an_earlier_release_finds_only_the_rules_for_sidecars(gateways, expected):
+def test_sidecars_get_only_their_own_rules(gateways, expected):
     rules = to("outer", {"gateways": ["edge"]}), to("inner", prefix("/a", gateways=["mesh"])), to("all")
     (accepted,) = read(routes("shop", ["a.example", "web"], *rules, gateways=gateways)).accepted
-    spec = accepted.entry.body["spec"]  # all that such a release reads; it ignores `gateways`
-    assert "gateways" not in str(spec)
-    older = effective({}, [entry_of(Document("VirtualService", "shop", spec=spec))])
-    assert sidecar_targets(older, "web") == expected
+    assert sidecar_targets(effective({}, [accepted.entry]), "web") == expected
 
 
 def test_gateways_and_their_routes_are_not_mesh_wide():

@@ -80,10 +80,9 @@ def test_the_size_of_an_expansion_is_limited():
     assert "would make the routes exceed" in stored.condition("shop", "ResolvedRefs").message
 
 
-def test_every_agent_gets_a_delegate_and_earlier_releases_skip_the_delegating_rule():
-    of_root, of_delegate = (one.entry for one in read(root(prefix("/a"), gateways=[]), delegate(to("cart"))).accepted)
-    assert of_root.body["spec"]["http"] == [to("web")]
-    assert scopes_of(of_delegate) == {MESH_WIDE}
+def test_every_agent_gets_a_delegate():
+    (accepted,) = read(delegate(to("cart"))).accepted
+    assert scopes_of(accepted.entry) == {MESH_WIDE}
 
 
 @pytest.mark.parametrize(

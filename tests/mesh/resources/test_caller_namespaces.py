@@ -1,7 +1,5 @@
 """AuthorizationPolicies for callers whose namespace is unknown, and across an upgrade."""
 
-import random
-
 import pytest
 from msgspec.structs import replace
 
@@ -12,7 +10,6 @@ from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import ServiceRef
 from mesh.resources.document import Document, document_of, entry_of
 from mesh.resources.istio.authorization import stored_policy, with_policies
-from tests.mesh.resources.istio_rules import outcome, random_call, random_policy
 
 WEB = "cluster.local/ns/prod/sa/web"
 CALLERS = {
@@ -77,28 +74,6 @@ def test_an_upgrade_admits_no_caller_that_a_stored_policy_kept_out(action, field
     stored = entry(action, **{field: [WEB]})
     released = {name: stored.body[name] for name in ("kind", "name", "namespace", "spec", "source", "notes")}
     assert allowed(replace(stored, body=released)) == expected
-
-
-def test_the_form_stored_for_older_agents_is_readable_for_them_and_admits_no_more():
-    rng, changed = random.Random(1), 0
-    for _ in range(400):
-        spec = random_policy(rng)
-        stored = entry_of(Document("AuthorizationPolicy", "one", spec=spec))
-        assert document_of(stored).spec == spec
-        older = stored.body["spec"]
-        assert [form for form in ("amespaces", "'source.", "prod*", "prod/*", "*art") if form in str(older)] == []
-        changed += older != spec
-        for _ in range(10):
-            call = random_call(rng, http=True, port="8080")
-            assert outcome([(older, False)], call) in ("deny", outcome([(spec, False)], call)), (spec, call)
-    assert changed > 100
-
-
-def test_an_older_agent_keeps_the_deny_rules_that_it_can_read():
-    by_name = {"from": [{"source": {"principals": [WEB]}}]}
-    admin = {"to": [{"operation": {"paths": ["/admin"]}}]}
-    spec = {"action": "DENY", "rules": [by_name, {"from": [{"source": {"namespaces": ["dev"]}}], **admin}]}
-    assert entry_of(Document("AuthorizationPolicy", "one", spec=spec)).body["spec"]["rules"] == [by_name, admin]
 
 
 def test_an_intention_applies_in_every_namespace_but_not_to_a_peer():

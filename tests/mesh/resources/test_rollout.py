@@ -61,8 +61,8 @@ def counted(target: str, requests: int = 0, **details: int) -> TargetReport:
     return TargetReport("a", "web", target, requests, 0, (requests,), details=TargetDetails(**details))
 
 
-def step(percent: float, *reports: TargetReport, connections=False, missing=(), allows_older=False) -> Analysis:
-    analysis = Analysis(Shift("v1", "v2", 0, connections=connections), LIMITS, BOUNDS, allows_older=allows_older)
+def step(percent: float, *reports: TargetReport, connections=False, missing=()) -> Analysis:
+    analysis = Analysis(Shift("v1", "v2", 0, connections=connections), LIMITS, BOUNDS)
     analysis.look([], ())
     analysis.begin_step(percent)
     analysis.look(reports, missing)
@@ -79,8 +79,7 @@ OLD, NEW = counted("v1.api", 200), counted("v2.api", 200)
         (step(5, OLD, NEW), ""),  # a rule for testers adds to the new version's share
         (step(100, counted("v1.api", 3), NEW), ""),
         (step(50, OLD, counted("v2.api:grpc", 200), counted("api:db", connections=99, open_connections=9)), ""),
-        (step(50, OLD, report("b", 200), allows_older=True), ""),
-        (step(50, OLD, report("b", 200)), "the agents of web are too old"),
+        (step(50, OLD, report("b", 200)), ""),  # from an Envoy, without details
         (step(50, OLD, NEW, missing=("host-2",)), "no reports from host-2"),
         (step(50), "too few to evaluate: 0 requests"),
         (step(50, OLD, NEW, counted("api", 50)), "50 of 450 calls did not follow the split; they came from web"),
@@ -150,7 +149,7 @@ def waiting(target: str, count: int, age_s: float, *, is_overdue: bool = False) 
 
 
 def after_a_minute(percent: float, *reports: TargetReport, limits: Limits = LIMITS) -> Analysis:
-    analysis = Analysis(Shift("v1", "v2", 0), limits, BOUNDS, allows_older=False)
+    analysis = Analysis(Shift("v1", "v2", 0), limits, BOUNDS)
     analysis.look([], ())
     analysis.begin_step(percent)
     analysis.look(reports, (), 60.0)
@@ -207,7 +206,3 @@ def test_overdue_requests_are_part_of_the_latency_that_a_step_prints():
 
 def test_responses_that_clients_abandon_halfway_fail_a_step():
     assert "30 of 200 requests stopped halfway" in step(50, OLD, counted("v2.api", 200, abandoned=30)).problem()
-
-
-def test_workers_that_do_not_report_unfinished_requests_are_named():
-    assert [step(50, one).callers_without_unfinished for one in (NEW, counted("v2.api", 1, abandoned=0))] == ["web", ""]

@@ -3,24 +3,16 @@
 import pytest
 
 from mesh.effective.config import EffectiveConfig
-from mesh.effective.recording import Lookups
 from mesh.errors import ConfigError
-from mesh.gateways.consul import jwt, settings
-from mesh.gateways.consul.backends import Backend
 from mesh.gateways.consul.compiler import ConsulCompiler
 from mesh.gateways.consul.settings import UNAVAILABLE
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.match import PathMatch
 from mesh.proxyconfig.terminating import links_of
 from mesh.resources.token_providers import providers_named
-from mesh.traffic import consul, gateway_rules, resolver, rule_checks
 from mesh.traffic.chain import compile_chain
-from mesh.traffic.edge import TlsOptions
 from mesh.traffic.entries.defaults import ServiceDefaults
 from mesh.traffic.entries.routing import ServiceResolver
-from mesh.traffic.fields import Table
 from mesh.traffic.graph import by_name
-from mesh.traffic.policy import RateLimit, Timeouts
 
 HTTP = ConfigEntry("proxy-defaults", "global", {"Config": {"protocol": "http"}})
 
@@ -92,26 +84,3 @@ def test_an_invalid_jwt_policy_of_a_gateway_forwards_no_request(policy):
     assert api_gateway({"Default": policy}, {}) == []
     assert api_gateway({}, {"Filters": policy}) == [UNAVAILABLE]
     assert api_gateway({}, {"Services": [{"Name": "api", "Filters": policy}]}) == [UNAVAILABLE]
-
-
-def test_the_released_functions_still_take_tables():
-    def table(**fields):
-        return Table(fields, "given")
-
-    assert consul.timeouts(table(RequestTimeout="2s", IdleTimeout=-1)) == Timeouts(2.0, 0.0)
-    assert consul.header_edits(table(Remove=["X-A"])).remove == ("x-a",)
-    assert consul.path_match(table(PathExact="/a", CaseInsensitive=True)) == PathMatch("exact", "/a", ignore_case=True)
-    assert len(consul.header_matches(table(Header=[{"Name": "a", "Exact": "b", "Invert": True}]))) == 2
-    assert consul.text_match(table(Prefix="a")).kind == "prefix"
-    assert resolver.load_balancing(table(LoadBalancer={"Policy": "maglev"})).kind == "maglev"
-    assert resolver.passive_health_check(table(MaxEjectionPercent=0)).max_ejection_percent == 0
-    assert resolver.rate_limit(table(RequestsPerSecond=3)) == RateLimit(3, 3, 1.0)
-    assert settings.tls_options(table(MaxVersion="TLSv1_2"), table(TLSMinVersion="TLSv1_1")) == TlsOptions("1.1", "1.2")
-    assert settings.sds_certificate(table(SDS={"CertResource": "site"}), {})[0].name == "site"
-    policies = settings.target_policies(Backend("api", Lookups(), targets=("api",)), table(MaxConnections=7))
-    assert policies["api"].limits.connections_max == 7
-    assert jwt.providers_of(jwt.requirement_in(table(JWT={"Providers": [{"Name": "okta"}]}))) == ("okta",)
-    with pytest.raises(ConfigError, match="no matching TLS version"):
-        rule_checks.check_tls(table(TLSMinVersion="1"), "TLS")
-    with pytest.raises(ConfigError, match="at least one listener"):
-        gateway_rules.GATEWAY_RULES["api-gateway"](table())

@@ -6,7 +6,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.match import RouteMatch
 from mesh.names import ServiceRef
 from mesh.resources.document import Document, document_of, entry_of
-from mesh.resources.translate import translate, translate_or_skip
+from mesh.resources.translate import translate
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.effective import TrafficConfig
 from mesh.traffic.graph import by_name
@@ -119,9 +119,8 @@ def test_connections_are_split_only_by_a_canary_that_asks_for_it(connections, ru
     assert [{one.target: one.weight for one in rule.targets} for rule in found.tcp_routes] == wanted
 
 
-def test_a_canary_of_connections_makes_no_release_treat_the_service_as_http():
+def test_a_canary_of_connections_does_not_make_the_service_http():
     spec = {"host": "api", "from": "v1", "to": "v2", "percent": 25, "connections": True}
     entry = entry_of(Document("Canary", "api", spec=spec))
     current = translate(document_of(entry))
     assert (list(current.shifts.values()), current.http) == ([Shift("v1", "v2", 25, connections=True)], frozenset())
-    assert not translate_or_skip(Document("Canary", "api", spec=entry.body["spec"])).services

@@ -248,7 +248,7 @@ class _WaitingMesh(GatewayMesh):
 
 @contextmanager
 def gateway_mesh(folder: Path, *flags: str, **options: object) -> Iterator[GatewayMesh]:
-    """Run a server on its own with a new cluster's defaults, by default in dev mode, where intentions allow.
+    """Run a server on its own, by default in dev mode, where intentions allow.
 
     `options` are `AgentProcess`'s.
     """

@@ -4,7 +4,6 @@ from collections.abc import Iterable, Iterator
 from typing import Final
 
 from agent.common.definitions.acl_import import BATCH_FIELDS
-from agent.common.parsing.error_texts import code_of_text
 from agent.integrations.migrate.cluster import Cluster
 from agent.integrations.migrate.target.common import Policy, batches
 from agent.interfaces.api.acl.imports import OBJECTS_MAX, ImportResult
@@ -19,5 +18,5 @@ def write_acl(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Iterator[
     for batch in batches(items, OBJECTS_MAX):
         response = mesh.call("PUT", "/v1/import/acl", {_FIELD_OF[batch[0].kind]: [one.body for one in batch]}, params)
         for item, result in zip(batch, mesh.decoded(response, list[ImportResult]), strict=True):
-            code = (result.get("Code") or code_of_text(result["Reason"])) if result["Outcome"] == "rejected" else ""
+            code = result.get("Code", "") if result["Outcome"] == "rejected" else ""
             yield Result(item.name, result["Outcome"], result["Reason"], code)

@@ -99,7 +99,7 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
 
 
 def _is_same(entry: ConfigEntry, stored: Item) -> bool:
-    with collect_warnings(lenient=True):  # an earlier release may have stored it
+    with collect_warnings(lenient=True):  # a stored entry may fail the validation of writes
         old = config_entry(stored.body)
     if entry.kind != SERVICE_INTENTIONS:
         return same_contents(entry, old)

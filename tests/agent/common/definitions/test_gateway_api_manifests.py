@@ -80,7 +80,7 @@ def test_a_part_without_effect_gets_a_note(manifest, note):
     assert note in found
 
 
-def test_a_route_for_a_service_is_stored_as_earlier_releases_stored_it():
+def test_a_route_for_a_service_is_stored_without_kinds_and_host_names():
     parents = [{"group": "core", "kind": "Service", "name": "api"}]
     (accepted,) = read(route("a", to("a", group="", kind="Service"), parentRefs=parents, hostnames=["a.b"])).accepted
     assert accepted.entry.body["spec"] == {"parentRefs": [{"name": "api"}], "rules": [to("a")]}

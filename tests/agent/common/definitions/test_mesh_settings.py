@@ -30,7 +30,7 @@ def read(*manifests, **options):
 
 
 @pytest.mark.parametrize("prefix", FORMS)
-def test_each_form_is_stored_as_earlier_releases_read_it(prefix):
+def test_each_form_is_stored_as_the_same_settings(prefix):
     def providers(**fields):
         sso = {"name": "sso", "envoyExtAuthzHttp": {"service": "sso", **fields}}
         return CLOSED | {"extensionProviders": [{"name": "stats", "prometheus": {}}, sso]}

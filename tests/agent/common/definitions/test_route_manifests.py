@@ -1,4 +1,4 @@
-"""Errors, notes and upgrade findings for VirtualServices, HTTPRoutes and GRPCRoutes."""
+"""Errors, notes and findings about stored resources, for VirtualServices, HTTPRoutes and GRPCRoutes."""
 
 import json
 
@@ -169,7 +169,7 @@ def test_warn_only_cannot_drop_external_authorization():
 
 
 def as_stored_before(document, **fields):
-    """Return the resource as earlier releases stored it: without annotations, and without its parents' kinds."""
+    """Return the resource as stored data may have it: without annotations, and without its parents' kinds."""
     spec = {name: value for name, value in document["spec"].items() if name != "gateways"}
     if "parentRefs" in spec:
         spec["parentRefs"] = [{"name": one["name"]} for one in spec["parentRefs"]]
@@ -183,36 +183,12 @@ async def findings(entry):
 
 
 @pytest.mark.parametrize(
-    ("document", "text"),
-    [
-        (istio(TO_API | {"fault": {"delay": {"fixedDelay": "1s"}}}), "applied it to every request"),
-        (istio(TO_API | {"match": [{"authority": {"exact": "api"}}]}), "ignored its port"),
-        (istio(TO_API | {"match": [{"withoutHeaders": {"x-a": {"exact": ""}}}]}), "a missing header"),
-        (istio(TO_API | {"mirror": {"host": "a"}}), "-shadow"),
-        (istio({"headers": {"request": {"remove": ["x-a"]}},
-                "route": [{"destination": {"host": "api"}, "headers": {"request": {"set": {"X-A": "1"}}}}]}),
-         "x-a wins"),
-        (manifest("DestinationRule",
-                  {"host": "api", "trafficPolicy": {"retries": {"retryOn": "retriable-status-codes"}}}),
-         "retried 503"),
-        (route(BACKEND | {"retry": {"backoff": "1s"}}), "the shortest time"),
-        (istio({"redirect": {"authority": "a", "derivePort": "FROM_REQUEST_PORT"}}), "keeps the request's port"),
-        (route(matching(headers=[{"name": "a", "value": "1"}, {"name": "A", "value": "2"}])), "only the first entry"),
-        (route({"filters": [REDIRECT]}), "the scheme's port"),
-        (route(matching(method={"method": "Get"}), kind="GRPCRoute"), "the longest service"),
-    ],
-)  # fmt: skip
-async def test_a_changed_meaning_is_reported_until_the_resource_is_applied_again(document, text):
-    ((code, found),) = await findings(entry_of(as_stored_before(document)))
-    assert (code, text in found) == ("changed-meaning", True)
-    assert await findings(read(document)[0].accepted[0].entry) == []
-
-
-@pytest.mark.parametrize(
     ("stored", "text"),
     [
-        (as_stored_before(route(BACKEND, parents=[PARENT, {"name": "edge"}])), "spec.parentRefs[1] has no kind"),
-        (as_stored_before(route(BACKEND, annotations={"retry.linkerd.io/http": "5xx"})), "ignored its annotation"),
+        (
+            as_stored_before(route(BACKEND, annotations={"retry.linkerd.io/http": "5xx"})),
+            "its annotation retry.linkerd.io/http",
+        ),
         (as_stored_before(istio({"redirect": {"uri": "/a"}, "rewrite": {"uri": "/b"}})), "now rejects it"),
         (
             as_stored_before(istio(TO_API, gateways=["edge"]), notes=("spec.gateways is left out: no",)),
