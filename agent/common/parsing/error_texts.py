@@ -4,7 +4,6 @@ Consul and memberlist's protocol send no codes. The patterns match their texts, 
 """
 
 import re
-from collections.abc import Iterable
 from typing import TYPE_CHECKING, Final
 
 from mesh.causes import Cause
@@ -84,36 +83,3 @@ def cause_of_join_rejection(text: str) -> Cause:
     if re.search("decrypt|encrypt", text):
         return Cause.GOSSIP_KEY
     return Cause.WRONG_DATACENTER if "wrong datacenter" in text else Cause.JOIN_REJECTED
-
-
-# The problems of agents before 0.5.0, and the rejections of Consul's gossip.
-_CAUSE_PATTERNS: Final = {
-    Cause.PORT_IN_USE: "already in use",
-    Cause.ENVOY_REJECTED: "^Envoy rejected|is not sent to Envoy",
-    Cause.ENVOY_DENIED: "its ACL token is denied",
-    Cause.NO_ENVOY: "no Envoy is connected",
-    Cause.SEVERAL_ENVOYS: "Envoys are connected",
-    Cause.CERTIFICATE_DENIED: "the CA does not issue",
-    Cause.REMOTE_UPSTREAM: r"^upstream (\S+): \S+ in \S+ (?:is unreachable|uses its last known|has no known)",
-    Cause.NO_VIRTUAL_IP: "get a virtual IP on this host",
-    Cause.STARTING: "not running yet",
-    Cause.GOSSIP_KEY: "decrypt|encrypt",
-    Cause.WRONG_DATACENTER: "wrong datacenter",
-    Cause.WAN_PORT: "WAN pool",
-    Cause.SPLIT_DATACENTER: "different clusters",
-    Cause.NO_EFFECT: "no effect",
-}
-JOIN_CAUSES: Final = (Cause.GOSSIP_KEY, Cause.WRONG_DATACENTER, Cause.WAN_PORT, Cause.JOIN_REJECTED)
-
-
-def cause_of(text: str, candidates: Iterable[Cause], *, sent: str = "") -> Cause | None:
-    """Return the candidate that is a problem's cause. Its text is read only if no cause was `sent` with it."""
-    if sent:
-        return next((one for one in candidates if one == sent), None)
-    return next((one for one in candidates if one in _CAUSE_PATTERNS and re.search(_CAUSE_PATTERNS[one], text)), None)
-
-
-def name_in(text: str, cause: Cause) -> str:
-    """Return the upstream that an older agent's problem with this cause is about, or "" if it has another cause."""
-    found = re.search(_CAUSE_PATTERNS[cause], text)
-    return found[1] if found else ""

@@ -53,8 +53,3 @@ def failure_to_error(failure: Failure, server: str) -> MeshError:
     if isinstance(error, errors.OutcomeUnknown):
         error.is_relayed = True
     return error
-
-
-def is_unknown_to_server(error: MeshError) -> bool:
-    """Return whether an RPC call failed because the server runs an older version that does not support the call."""
-    return error.code == Code.SERVER_TOO_OLD
