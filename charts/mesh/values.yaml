@@ -21,6 +21,9 @@ clusterName: kubernetes
 # The data planes to install: node (a privileged DaemonSet), sidecar (an injection webhook), or both.
 modes: [node, sidecar]
 logLevel: info
+# An upgrade from the previous release stops if it would change calls, and lists the changes in the log of its hook and in
+# the ConfigMap mesh-upgrade-check. To accept them, set this to the version that you upgrade to.
+acceptUpgrade: ""
 # Pods accept mTLS at ports that no Service lists.
 allPorts: true
 # Applications see their caller's IP. Otherwise they see their own, which breaks Redis Sentinel and similar systems.

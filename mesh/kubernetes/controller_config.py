@@ -88,20 +88,6 @@ class InstallationConfig(Section, frozen=True, kw_only=True):
     ca_namespaces: tuple[str, ...] = ()
 
 
-class NodeTestConfig(Section, frozen=True, kw_only=True):
-    """The template of a pod whose init containers test its node for a mode."""
-
-    mode: Literal["node", "sidecar"]
-    pod: Json
-
-
-class HookConfig(Section, frozen=True, kw_only=True):
-    """The values that only the chart's hook needs."""
-
-    servers: int
-    node_test: NodeTestConfig | None = None
-
-
 class ControllerConfig(Section, frozen=True, kw_only=True):
     """The whole file.
 
@@ -147,3 +133,30 @@ class ControllerConfig(Section, frozen=True, kw_only=True):
     def __post_init__(self) -> None:
         for text in self.api_server_sources:
             ip_network(text, strict=False)  # msgspec reports the ValueError
+
+
+class NodeTestConfig(Section, frozen=True, kw_only=True):
+    """The template of a pod whose init containers test its node for a mode."""
+
+    mode: Literal["node", "sidecar"]
+    pod: Json
+
+
+class UpgradeConfig(Section, frozen=True, kw_only=True):
+    """The inputs of the check before an upgrade. `controller` and `ingress_class` are as the new chart renders them.
+
+    `http_port` is that of the servers' agents, or without `has_servers` that of the controllers'.
+    """
+
+    controller: ControllerConfig
+    has_servers: bool
+    http_port: int = 8500
+    ingress_class: Json = {}
+
+
+class HookConfig(Section, frozen=True, kw_only=True):
+    """The values that only the chart's hook needs."""
+
+    servers: int
+    upgrade: UpgradeConfig
+    node_test: NodeTestConfig | None = None

@@ -8,6 +8,7 @@ from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
 from typing import Final, TypeVar
 
+import httpcore
 import httpx
 import msgspec
 import trio
@@ -68,6 +69,25 @@ class TokenFile:
     def expire(self) -> None:
         """Read the file again before the next request."""
         self._read_at = float("-inf")
+
+
+class RawStream:
+    """A connection after a protocol upgrade. Its methods raise Unreachable."""
+
+    def __init__(self, stream: httpcore.AsyncNetworkStream) -> None:
+        self._stream = stream
+
+    async def receive(self, bytes_max: int) -> bytes:
+        try:
+            return await self._stream.read(bytes_max)
+        except (httpcore.NetworkError, ssl.SSLError) as error:
+            raise _unreachable("a WebSocket", error) from error
+
+    async def send(self, data: bytes) -> None:
+        try:
+            await self._stream.write(data)
+        except (httpcore.NetworkError, ssl.SSLError) as error:
+            raise _unreachable("a WebSocket", error) from error
 
 
 class KubeClient:
@@ -160,8 +180,25 @@ class KubeClient:
                 retries += 1
                 await trio.sleep(wait_s)
         except (httpx.HTTPError, ssl.SSLError) as error:
-            reason = failure_reason(error)
-            raise Unreachable(f"{method} {path}: cannot reach the Kubernetes API server: {reason}") from error
+            raise _unreachable(f"{method} {path}", error) from error
+
+    @asynccontextmanager
+    async def websocket(self, path: str, params: Params, protocol: str) -> AsyncIterator[RawStream]:
+        """Complete the handshake of a WebSocket, and yield its connection. The caller sets the deadline."""
+        headers = {"Connection": "Upgrade", "Upgrade": "websocket", "Sec-WebSocket-Version": "13"}
+        headers |= {"Sec-WebSocket-Key": base64.b64encode(os.urandom(16)).decode(), "Sec-WebSocket-Protocol": protocol}
+        headers |= self._token.headers() if self._token else {}
+        try:
+            async with self._http.stream("GET", path, params=params, headers=headers) as response:
+                if response.status_code != 101:
+                    raise ApiError(f"GET {path}: {_message(await response.aread())}", response.status_code)
+                yield RawStream(response.extensions["network_stream"])
+        except (httpx.HTTPError, ssl.SSLError) as error:
+            raise _unreachable(f"GET {path}", error) from error
+
+
+def _unreachable(request: str, error: Exception) -> Unreachable:
+    return Unreachable(f"{request}: cannot reach the Kubernetes API server: {failure_reason(error)}")
 
 
 def _retry_after_s(response: httpx.Response) -> float | None:

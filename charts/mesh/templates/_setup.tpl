@@ -9,16 +9,33 @@
   | toJson }}
 {{- end }}
 
-{{/* The container that runs `mesh k8s setup`. Its arguments come last, so that the hook can add one. */}}
+{{/* The container that runs `mesh k8s setup`. It takes the `root`, and for the hook its `settings`. */}}
 {{- define "mesh.setupContainer" -}}
+{{- $ := .root -}}
 name: setup
-{{ include "mesh.container" . }}
-resources: {{ include "mesh.agentResources" . }}
+{{ include "mesh.container" $ }}
+resources: {{ include "mesh.agentResources" $ }}
 args:
 - k8s
 - setup
-- -namespace={{ .Release.Namespace }}
-- {{ print "-settings=" (include "mesh.installation" .) | quote }}
+- -namespace={{ $.Release.Namespace }}
+- {{ print "-settings=" (include "mesh.installation" $) | quote }}
+{{- with .settings }}
+- {{ toJson . | print "-hook=" | quote }}
+{{- end }}
+env:
+- {name: MESH_ACCEPT_UPGRADE, value: {{ $.Values.acceptUpgrade | default "" | quote }}}
+{{- if .settings }}
+- {name: CONSUL_HTTP_TOKEN, valueFrom: {secretKeyRef: {name: {{ include "mesh.secret" $ }}, key: acl-token, optional: true}}}
+{{- end }}
+{{- end }}
+
+{{/*
+The variable by which a pod depends on the check before an upgrade: see agent/integrations/kubernetes/upgrade/check.py.
+It takes whether the pod may start without it.
+*/}}
+{{- define "mesh.checkedVariable" -}}
+{name: MESH_ACCEPT_UPGRADE, valueFrom: {configMapKeyRef: {name: mesh-installation, key: checked-upgrade, optional: {{ . }}}}}
 {{- end }}
 
 {{/* Its permissions in Mesh's namespace, besides those for ConfigMaps and the Lease. */}}

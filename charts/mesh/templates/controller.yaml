@@ -51,7 +51,7 @@ spec:
       {{- include "mesh.placement" (dict "root" . "values" .Values.controller "tolerations" (list (dict "key" (include "mesh.startupTaint" .) "operator" "Exists"))) | nindent 6 }}
       {{- include "mesh.spread" (dict "values" .Values.controller "selector" $selector) | nindent 6 }}
       initContainers:
-      - {{ include "mesh.setupContainer" . | indent 8 | trim }}
+      - {{ include "mesh.setupContainer" (dict "root" .) | indent 8 | trim }}
       - name: agent
         restartPolicy: Always
         {{- include "mesh.container" . | nindent 8 }}

@@ -1,3 +1,6 @@
+{{- include "mesh.ingressClass" . }}
+
+{{- define "mesh.ingressClass" }}
 {{- $values := .Values.ingress | default dict }}
 {{- $name := dig "className" "mesh" $values }}
 {{- if and $name (has "ingress" (include "mesh.apis" . | fromJsonArray)) }}
@@ -21,4 +24,5 @@ metadata:
     mesh/service-annotations: {{ toJson . | quote }}
     {{- end }}
 spec: {controller: mesh/gateway-controller}
+{{- end }}
 {{- end }}

@@ -67,8 +67,9 @@ spec:
             {{- if include "mesh.exposeType" . }} \
             -hcl="external_rpc_addr = \""{{ include "mesh.externalAddress" . }}\"
             {{- end }}
-        env:   # for `kubectl exec mesh-server-0 -- mesh ...`
-        - {{ include "mesh.tokenVariable" . }}
+        env:
+        - {{ include "mesh.tokenVariable" . }}   # for `kubectl exec mesh-server-0 -- mesh ...`
+        - {{ include "mesh.checkedVariable" true }}
         {{- if include "mesh.exposeType" . }}
         - {name: HOST_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
         {{- end }}

@@ -5,7 +5,10 @@ A new installation also works without it, because the controller's pods create t
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- $metadata := dict "name" "mesh-setup" "namespace" .Release.Namespace "labels" (include "mesh.labels" (list . "setup") | fromJson) "annotations" $hook }}
 {{- $subjects := list (dict "kind" "ServiceAccount" "name" "mesh-setup" "namespace" .Release.Namespace) | toJson }}
-{{- $settings := dict "servers" (int .Values.server.replicas) }}
+{{- $upgrade := dict "controller" (include "mesh.controllerConfig" . | fromYaml) "hasServers" (gt (int .Values.server.replicas) 0) }}
+{{- with include "mesh.ingressClass" . | fromYaml }}{{ $_ := set $upgrade "ingressClass" . }}{{ end }}
+{{- with ((.Values.server.config).ports).http }}{{ $_ := set $upgrade "httpPort" (int .) }}{{ end }}
+{{- $settings := dict "servers" (int .Values.server.replicas) "upgrade" $upgrade }}
 {{- with include "mesh.nodeTest" . | fromYaml }}
   {{- $_ := set $settings "nodeTest" . }}
   {{- /* No node agent repeats the test of sidecar mode, so Helm must show whether it was skipped. */}}
@@ -24,6 +27,11 @@ rules:
 - {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-controller, mesh-without-hooks], verbs: [get]}
 - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [mesh-controller], verbs: [get]}
 - {apiGroups: [batch], resources: [jobs], resourceNames: [mesh-setup], verbs: [get, patch]}
+# The check before an upgrade: the installed release, its stored identities, its agents' HTTP API, and the list
+- {apiGroups: [apps], resources: [deployments], resourceNames: [mesh-controller], verbs: [get]}
+- {apiGroups: [""], resources: [configmaps], verbs: [list]}
+- {apiGroups: [""], resources: [pods/portforward], verbs: [get, create]}
+- {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-upgrade-check], verbs: [get, patch, delete]}
 {{- if $settings.nodeTest }}
 - {apiGroups: [apps], resources: [daemonsets], resourceNames: [mesh-node], verbs: [get]}
 - {apiGroups: [rbac.authorization.k8s.io], resources: [rolebindings], resourceNames: [mesh-setup-pods], verbs: [delete]}
@@ -65,6 +73,19 @@ rules:
 - {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-installation], verbs: [create, patch]}
 {{- end }}
 {{- include "mesh.setupClusterRules" . }}
+# The objects whose behaviour the check before an upgrade compares
+- {apiGroups: [""], resources: [namespaces, nodes, pods, services], verbs: [list]}
+- {apiGroups: [admissionregistration.k8s.io], resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations], verbs: [list]}
+- {apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [get, list]}
+- {apiGroups: [apiregistration.k8s.io], resources: [apiservices], verbs: [list]}
+- {apiGroups: [flagger.app], resources: [canaries], verbs: [list]}
+- {apiGroups: [rbac.authorization.k8s.io], resources: [rolebindings], resourceNames: [mesh-gateways], verbs: [list]}
+{{- range $group, $text := include "mesh.followed" . | fromYaml }}
+{{- $words := splitList " " $text }}
+{{- if has (first $words) (include "mesh.apis" $ | fromJsonArray) }}
+- {apiGroups: [{{ $group }}], resources: [{{ rest $words | join ", " }}], verbs: [list]}
+{{- end }}
+{{- end }}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -99,5 +120,4 @@ metadata: {{ merge (dict "name" "mesh-without-hooks" "annotations" $brief) $meta
 ---
 {{ include "mesh.hookJob" (dict "root" . "metadata" $metadata) }}
       containers:
-      - {{ include "mesh.setupContainer" . | indent 8 | trim }}
-        - {{ toJson $settings | print "-hook=" | quote }}
+      - {{ include "mesh.setupContainer" (dict "root" . "settings" $settings) | indent 8 | trim }}

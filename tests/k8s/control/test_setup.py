@@ -1,49 +1,12 @@
-"""`mesh k8s setup` with the arguments and the permissions that the chart gives it. Each test has its own namespace."""
+"""The Secrets, the CA and the tests of `mesh k8s setup`. Each test has its own namespace."""
 
 import base64
 import json
-import sys
-from concurrent.futures import ThreadPoolExecutor
 
 import pytest
-import yaml
 
-from tests.k8s.control.plane import service_account_kubeconfig
-from tests.k8s.support import CHART, apply, eventually, get, kubectl, run
-
-MISSING = {"priorityClassName": "missing"}  # keeps a controller of Kubernetes from creating pods
-
-
-class Installation:
-    def __init__(self, folder):
-        self.folder, self.name = folder, folder.name.replace("_", "-")[-40:].strip("-")
-        self.flag = f"--namespace={self.name}"
-        kubectl("create", "namespace", self.name)
-
-    def rendered(self, *values, chart=CHART):
-        text = run("helm", "template", chart, self.flag, *(f"--set-string={one}" for one in values))
-        return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(text) if one}
-
-    def hook(self, *values, replicas=1):
-        """Run the hook's program several times concurrently, and return the outputs."""
-        objects = self.rendered(*values)
-        apply(*(one for (_kind, name), one in objects.items() if name.startswith("mesh-setup")))
-        arguments = objects["Job", "mesh-setup"]["spec"]["template"]["spec"]["containers"][0]["args"]
-        config = service_account_kubeconfig(self.folder / "kubeconfig", namespace=self.name, account="mesh-setup")
-        command = (sys.executable, "-m", "agent", *arguments[: None if replicas == 1 else -1], f"-kubeconfig={config}")
-        with ThreadPoolExecutor() as pool:
-            outputs = list(pool.map(lambda _: run(*command, fails=True), range(replicas)))
-        kubectl("delete", "job", "mesh-setup", self.flag, "--ignore-not-found")
-        return "".join(outputs)
-
-    def get(self, kind, name):
-        return get(kind, name, self.flag)
-
-    def record(self):
-        return self.get("configmap", "mesh-installation")["data"]
-
-    def secrets(self):
-        return {one["metadata"]["name"]: one["data"] for one in get("secrets", self.flag)["items"]}
+from tests.k8s.control.installation import MISSING, Installation
+from tests.k8s.support import apply, eventually, get, kubectl, run
 
 
 @pytest.fixture
@@ -61,7 +24,7 @@ def test_concurrent_replicas_create_each_secret_once(installation):
     assert installation.hook() == ""
     assert installation.secrets() == before
     ca = base64.b64decode(before["mesh-controller"]["ca.crt"]).decode()
-    assert installation.record()["ca.crt"] == ca
+    assert installation.record() == {"checked-upgrade": "", "ca.crt": ca}
 
 
 def test_volumes_without_their_secret_get_no_new_one(installation):

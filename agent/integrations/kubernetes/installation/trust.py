@@ -18,7 +18,7 @@ from mesh.ca.agents import new_key
 from mesh.errors import ConfigError, MeshError
 from mesh.kubernetes.controller_certificate import renewed
 from mesh.kubernetes.controller_config import InstallationConfig
-from mesh.kubernetes.installation import CA_KEY, RECORD
+from mesh.kubernetes.installation import CA_KEY, CHECKED_KEY, RECORD
 from mesh.kubernetes.kinds import CONFIG_MAP, SECRET, Json, Key, Kind
 from mesh.kubernetes.objects import Object, Part
 from mesh.kubernetes.resources.apply_analysis import WEBHOOK_NAME, analysis_path
@@ -83,6 +83,9 @@ async def keep_trust(kube: KubeClient, namespace: str, config: InstallationConfi
 
 
 async def _reconcile(kube: KubeClient, namespace: str, config: InstallationConfig) -> None:
+    key = Key(namespace, RECORD)
+    if await kube.get(CONFIG_MAP, key, ConfigMap) is None:  # no new node agent can start without it
+        await write_config_map(kube, key, None, {CHECKED_KEY: ""})
     if config.tls_secret:
         key = Key(namespace, config.tls_secret)
         if (secret := await kube.get(SECRET, key, Secret)) is None:
