@@ -7,6 +7,7 @@ Servers derive the index from the stored entries, and all agents that need a sco
 """
 
 from collections.abc import Iterator, Mapping
+from contextlib import suppress
 from typing import Final
 
 import msgspec
@@ -45,6 +46,7 @@ _HOST_PATHS: Final = {
     "DestinationRule": ("host",),
     "Canary": ("host",),
 }
+_ROUTE_KINDS: Final = ("HTTPRoute", "GRPCRoute", "TCPRoute", "TLSRoute")
 CALLING_FILTERS: Final = ("requestMirror", "externalAuth")  # the filters of a route that have a backend
 BACKEND_PATHS: Final = ("rules.backendRefs", *(f"rules.filters.{one}.backendRef" for one in CALLING_FILTERS))
 _NAME_PATHS: Final = tuple(f"{path}.name" for path in ("parentRefs", *BACKEND_PATHS))
@@ -60,12 +62,10 @@ class _Resource(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     spec: dict[str, object] = {}
     source: str = ""
     notes: tuple[str, ...] = ()
-    dry_run_spec: dict[str, object] = {}
-    full_spec: dict[str, object] = {}  # a policy's has the same selector as `spec`
-    provider_spec: dict[str, object] = {}  # see `mesh.filters.ext_authz.stored`
+    full_spec: object = None  # repeats `spec`, for servers of PREVIOUS
+    dry_run: bool = False
     by_namespace: bool = False
     annotations: dict[str, str] = {}
-    reviewed: bool = False
 
 
 class _UnexpectedType(Exception):
@@ -89,7 +89,10 @@ def label_scope(name: str, value: str) -> str:
 
 
 def scopes_of(entry: ConfigEntry) -> frozenset[str]:
-    """Return an entry's scopes, or none if sidecars do not use its kind. The state machine needs this not to raise."""
+    """Return an entry's scopes, or none if sidecars do not use its kind. The state machine needs this not to raise.
+
+    A stored entry must have passed through `mesh.state.migrations.resources.plain_entry`.
+    """
     known: frozenset[str] | None = entry.__dict__.get("scopes")
     if known is None:
         try:
@@ -98,6 +101,15 @@ def scopes_of(entry: ConfigEntry) -> frozenset[str]:
             known = frozenset((MESH_WIDE,))
         entry.__dict__["scopes"] = known
     return known
+
+
+def affected_scopes(entry: ConfigEntry) -> frozenset[str]:
+    """Return a resource's scopes, with the backends of a gateway's route, whose sidecars do not read it."""
+    spec, scopes = entry.body.get("spec"), scopes_of(entry)
+    with suppress(_UnexpectedType, msgspec.ValidationError):
+        if isinstance(spec, dict) and entry.body.get("kind") in _ROUTE_KINDS:
+            return scopes.union(_named_scopes(spec))
+    return scopes
 
 
 def _scopes(entry: ConfigEntry) -> Iterator[str]:
@@ -116,9 +128,8 @@ def _scopes(entry: ConfigEntry) -> Iterator[str]:
 
 
 def _resource_scopes(resource: _Resource) -> Iterator[str]:
-    spec = resource.dry_run_spec or resource.spec
-    if resource.kind == "VirtualService" and resource.full_spec:  # it has gateways or delegates
-        spec = resource.full_spec
+    spec = resource.spec
+    if resource.kind == "VirtualService" and set(_strings(spec, "gateways")) - {"", "mesh"}:
         yield GATEWAYS
     match resource.kind:
         case "VirtualService" if not spec.get("hosts"):  # a delegate, which any other may name
@@ -133,17 +144,8 @@ def _resource_scopes(resource: _Resource) -> Iterator[str]:
             yield from (scope for host in hosts for scope in _host_scopes(host))
         case "Gateway" | "ListenerSet" | "GatewayClass" | "ReferenceGrant" | "Namespace" | "BackendTLSPolicy":
             yield GATEWAYS
-        case "HTTPRoute" | "GRPCRoute" | "TCPRoute" | "TLSRoute":
-            if resource.full_spec:  # it has a gateway among its parents, and `spec` has the rest
-                yield GATEWAYS
-            whole = resource.provider_spec or resource.full_spec
-            kinds = {kind for path in _KIND_PATHS for kind in _strings(whole, path)}
-            if not kinds.isdisjoint(("ServiceEntry", "Hostname")):
-                spec = whole
-                yield SERVICE_ENTRIES
-            for name in (name for path in _NAME_PATHS for name in _strings(spec, path)):
-                yield service_scope(name)
-                yield service_scope(name.rpartition(".")[2])  # route tables read `a.b` as the subset a of b
+        case kind if kind in _ROUTE_KINDS:
+            yield from _route_scopes(spec)
         case "ServiceEntry":
             yield SERVICE_ENTRIES
             for host in _strings(spec, "hosts"):
@@ -159,12 +161,32 @@ def _resource_scopes(resource: _Resource) -> Iterator[str]:
                 yield from _selector_scopes(resource.namespace, selector)
         case "PeerAuthentication":
             yield from _selector_scopes(resource.namespace, _labels(spec, "selector", "matchLabels"))
-        case "Telemetry" if resource.full_spec:
-            for target in _targets(resource.full_spec):
+        case "Telemetry" if "targetRefs" in spec:
+            for target in _targets(spec):
                 yield from _selector_scopes(resource.namespace, {"app": target})
         case "Sidecar" | "Telemetry":
             labels = _labels(spec, "selector", "matchLabels") or _labels(spec, "workloadSelector", "labels")
             yield from _selector_scopes(resource.namespace, labels)
+
+
+def _route_scopes(spec: Mapping[str, object]) -> Iterator[str]:
+    """Yield the scopes of a Gateway API route. No sidecar needs one whose parents are all gateways."""
+    kinds = {kind for path in _KIND_PATHS for kind in _strings(spec, path)}
+    if not kinds.isdisjoint(("ServiceEntry", "Hostname")):
+        yield from (GATEWAYS, SERVICE_ENTRIES, *_named_scopes(spec))
+        return
+    parents = msgspec.convert(spec.get("parentRefs") or [], list[dict[str, object]])
+    services = [parent for parent in parents if parent.get("kind") not in ("Gateway", "ListenerSet")]
+    if len(services) < len(parents):
+        yield GATEWAYS
+    if services or not parents:
+        yield from _named_scopes({**spec, "parentRefs": services})
+
+
+def _named_scopes(spec: Mapping[str, object]) -> Iterator[str]:
+    for name in (name for path in _NAME_PATHS for name in _strings(spec, path)):
+        yield service_scope(name)
+        yield service_scope(name.rpartition(".")[2])  # route tables read `a.b` as the subset a of b
 
 
 def _host_scopes(host: str) -> Iterator[str]:

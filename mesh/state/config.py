@@ -12,6 +12,7 @@ from mesh.model.private_keys import HIDDEN_KEY, private_key_of, with_private_key
 from mesh.model.scopes import scopes_of
 from mesh.names import fold
 from mesh.state.migrations.defaults import for_previous_agents
+from mesh.state.migrations.resources import plain_entry
 from mesh.state.validation import PROXY_KINDS, require_config_entry, require_resource
 from mesh.state.watch import WatchKey, config_key, config_kind_key, config_scope_key
 
@@ -195,7 +196,7 @@ class ConfigTable:
         if self._scopes is None:
             self._scopes = {}
             for key, row in self.rows.items():
-                for one in scopes_of(row):
+                for one in scopes_of(plain_entry(row)):
                     self._scopes.setdefault(one, set()).add(key)
         found = self._scope_lists.get(scope, ())
         if not found and scope in self._scopes:  # empty scopes are not cached, because a caller can name any
@@ -223,7 +224,8 @@ class ConfigTable:
 
     def _rescope(self, key: EntryKey, old: ConfigEntry | None, changed: set[WatchKey]) -> None:
         """Update the index of scopes after the entry `old` was replaced or deleted, or a new one was written."""
-        before, after = (frozenset() if row is None else scopes_of(row) for row in (old, self.rows.get(key)))
+        rows = old, self.rows.get(key)
+        before, after = (frozenset() if row is None else scopes_of(plain_entry(row)) for row in rows)
         for scope in before | after:
             changed.add(config_scope_key(scope))
             self._scope_lists.pop(scope, None)

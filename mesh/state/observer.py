@@ -15,11 +15,12 @@ from mesh.model.check import Check
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import Intention
 from mesh.model.kubernetes_services import instance_version
-from mesh.model.scopes import scopes_of
+from mesh.model.scopes import affected_scopes
 from mesh.model.slices import Sliced
 from mesh.model.summary import OUTPUT_LENGTH_MAX, ServiceSummary
 from mesh.names import bracketed, fold, qualified_name
 from mesh.state.catalog import Catalog
+from mesh.state.migrations.resources import plain_entry
 from mesh.state.store import Store
 
 KEPT_S = 3600.0
@@ -180,7 +181,7 @@ class Observer:
             if row is None:
                 continue
             subject, text, service = f"{row.kind} {row.name}", _change_kind(before, after), ""
-            if canary := canary_of(row):
+            if canary := canary_of(plain_entry(row)):
                 name, namespace = canary_host(row, canary)
                 service = qualified if (qualified := qualified_name(name, namespace)) in self._shown else name
                 subject, text = f"canary of {service}", canary.progress[:OUTPUT_LENGTH_MAX] if after else text
@@ -189,11 +190,7 @@ class Observer:
 
 
 def _all_scopes(resource: ConfigEntry) -> frozenset[str]:
-    """Return a resource's scopes, with the backends of a gateway's route, whose sidecars do not read it."""
-    full_spec = resource.body.get("full_spec")
-    if not full_spec:
-        return scopes_of(resource)
-    return scopes_of(resource) | scopes_of(ConfigEntry(RESOURCE, resource.name, {**resource.body, "spec": full_spec}))
+    return affected_scopes(plain_entry(resource))
 
 
 def _differences(old: Mapping[KeyT, RowT], new: Mapping[KeyT, RowT]) -> Iterator[tuple[KeyT, RowT | None, RowT | None]]:

@@ -11,6 +11,7 @@ from mesh.model.replication import HiddenRestriction, Override, PlannedChange, i
 from mesh.names import fold
 from mesh.state.config import EntryKey
 from mesh.state.intentions import IntentionTable, PairKey, pair_key
+from mesh.state.migrations.resources import plain_entry
 from mesh.state.store import Store
 from mesh.state.validation import PROXY_KINDS
 
@@ -184,7 +185,7 @@ def _is_same_entry(one: ConfigEntry, other: ConfigEntry) -> bool:
 def _effect(entry: ConfigEntry) -> object:
     """Return an entry's contents without its owner and without the text of its manifest."""
     meta = {key: value for key, value in entry.meta.items() if key not in (OWNER_KEY, CREATED_KEY, SHARED_KEY)}
-    return {key: value for key, value in entry.body.items() if key != "source"}, meta
+    return {key: value for key, value in plain_entry(entry).body.items() if key != "source"}, meta
 
 
 def initial_defaults(store: Store) -> tuple[EntryKey, ...]:

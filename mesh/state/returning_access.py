@@ -24,6 +24,7 @@ from mesh.model.acl import (
 from mesh.model.config_entry import CLUSTER_DEFAULTS, RESOURCE, ConfigEntry
 from mesh.model.intention import Intention, is_audit
 from mesh.model.learning import periods_of
+from mesh.state.migrations.resources import plain_entry
 from mesh.state.store import Store
 
 LINES_MAX: Final = 500  # of each kind of object, so that the list fits in one message
@@ -103,7 +104,7 @@ def _entries(current: Store, restored: Store) -> Iterator[str]:
 
 
 def _contents(entry: ConfigEntry | None) -> object:
-    return entry and (entry.body, is_audit(entry.meta))
+    return entry and (plain_entry(entry).body, is_audit(entry.meta))
 
 
 def _peerings(store: Store) -> set[tuple[str, str]]:

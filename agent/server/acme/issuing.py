@@ -130,8 +130,8 @@ class CertificateIssuing:
         self._log_unfulfillable({one for one in found if isinstance(one, Unfulfillable)})
         requests = [one for one in found if isinstance(one, Request)]
         challenges, now_s = challenges_of(documents), self._unix_time_s()
-        outputs = self._gateway_outputs() if challenges else ()
-        gateways = self._gateways = confirmations(challenges, outputs, self._gateways, now_s)
+        reports = self._gateway_reports() if challenges else ()
+        gateways = self._gateways = confirmations(challenges, reports, self._gateways, now_s)
         steps = [(schedule.next_step(one, *self._state(one), gateways, now_s), one) for one in requests]
         wait_s = min([LOOK_S_MAX, *(step.at_s - now_s for step, _ in steps if step.at_s > now_s)])
         for action, request in schedule.due_steps(steps, now_s, self._settings.dns_delay_s):
@@ -172,15 +172,15 @@ class CertificateIssuing:
     def _log_unfulfillable(self, found: set[Unfulfillable]) -> None:
         self._once.warn_of(f"{problem.source}: {problem.reason}: {problem.message}" for problem in found)
 
-    def _gateway_outputs(self) -> Iterator[tuple[str, GatewayReport | str]]:
-        """Yield the service and the report, or else the check output, of each gateway instance that is not critical."""
+    def _gateway_reports(self) -> Iterator[tuple[str, GatewayReport | None]]:
+        """Yield the service and the report, if any, of each gateway instance that is not critical."""
         catalog = self._store.catalog
         for (node, service_id), service in catalog.services.items():
             if service.kind in EDGE_KINDS:
                 checks = (*catalog.checks_of(node, ""), *catalog.checks_of(node, service_id))
                 if all(one.status != "critical" for one in checks):
                     for check in (check for check in checks if check.name == CHECK_NAME):
-                        yield service.service, check.gateway or check.output
+                        yield service.service, check.gateway
 
     def _document(self, key: str) -> Document | None:
         entry = self._store.config.with_key(RESOURCE, key)
