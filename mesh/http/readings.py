@@ -7,13 +7,11 @@ the dot segments that result. The path itself is forwarded unchanged.
 import posixpath
 import re
 from collections.abc import Callable
-from typing import Final, Literal
+from typing import Final
 
 from mesh.errors import ProtocolError
 from mesh.http.head import RequestHead
 from mesh.http.path import normalize_path
-
-Readings = Literal["external", "unescaped", "strict"]  # has no effect
 
 ESCAPED_SLASH: Final = "%2F|%5C"
 AMBIGUOUS: Final = f"{ESCAPED_SLASH}|;|//"
@@ -59,7 +57,7 @@ def with_path(head: RequestHead, path: bytes) -> RequestHead:
     return other
 
 
-def other_readings(head: RequestHead, readings: Readings = "strict") -> tuple[RequestHead, ...]:
+def other_readings(head: RequestHead) -> tuple[RequestHead, ...]:
     """Return a request with each other reading of its path. An application may take or skip each step."""
     path = head.path
     if b"%" not in path and b";" not in path and b"//" not in path:

@@ -33,7 +33,7 @@ class TargetDetails(msgspec.Struct, frozen=True, rename="pascal"):
     """A target's outcomes other than errors, and its TCP connections.
 
     Only `open_connections` and `unfinished` are not cumulative. `abandoned` counts the responses that had stopped
-    halfway when their client left. It is None from workers that report neither those nor `unfinished`.
+    halfway when their client left. It is None in a report that has no cumulative counts.
     `unanswered_connections` have stalled, or ended without a failure but also without a byte from the target.
     `not_http` counts the connections whose first bytes were not HTTP. `relayed_http` counts those that were, but
     were relayed as TCP. `is_undetected` is set by a proxy that relays the protocol `auto` without detecting it.

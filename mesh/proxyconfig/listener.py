@@ -13,7 +13,6 @@ from mesh.authz.rules import SourceRule
 from mesh.filters.ext_authz.delegation import Delegation, delegations
 from mesh.filters.login import LoginProvider, with_policies
 from mesh.http.path import DEFAULT_POLICY, PathPolicy
-from mesh.http.readings import Readings
 from mesh.http.receiver import HEADERS_MAX, VERBATIM_HEADERS_MAX
 from mesh.jwt.rules import TokenRule
 from mesh.model.catalog import VIRTUAL_NETWORK
@@ -84,7 +83,6 @@ class AuthorizationConfig(msgspec.Struct, frozen=True):
     ext_authz: tuple[Delegation, ...] = ()  # only of an HTTP listener
     logins: tuple[LoginProvider, ...] = ()  # likewise, at a gateway
     login_secrets: tuple[tuple[CredentialRef, Credential], ...] = ()
-    readings: Readings = "strict"
     claim_domains: tuple[tuple[str, tuple[str, ...]], ...] = ()  # whose routes match each claim; default: all
     tests_balancer: bool = False  # `ipBlocks` matches the sender of a PROXY protocol header
 

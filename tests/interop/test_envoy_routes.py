@@ -5,7 +5,8 @@ import random
 
 from mesh.model.matching import compile_headers
 from mesh.proxy.route_matching import Router
-from mesh.traffic.consul import header_matches
+from mesh.traffic.consul import route_match_of
+from mesh.traffic.entries.routing import HttpCondition
 from mesh.traffic.fields import Table
 from tests.interop.envoy_rbac import header_of
 from tests.interop.envoy_routes import envoy_routes
@@ -56,7 +57,9 @@ def test_consuls_header_conditions_match_as_in_consuls_envoy(tmp_path):
     held = 0
     with envoy(tmp_path, [], routes) as peer:
         for number, one in enumerate(conditions):
-            holds = compile_headers(header_matches(Table({"Header": [one]}, "match")))
+            holds = compile_headers(
+                route_match_of(HttpCondition.decode(Table({"Header": [one]}, "match")).checked()).headers
+            )
             for _ in range(5):
                 headers = _names_and_values(rng)
                 ours = holds(tuple((name.encode(), value.encode()) for name, value in headers.items()))

@@ -163,7 +163,7 @@ class World:
             ports, former = (UNITS[name],), self.wanted.get(name)
             spec = WorkloadSpec(service="shop", kind="unit", joins_registration=True, port_access="closed")
             spec = replace(spec, result=former.result, exit_status=9, restarts=former.restarts + 1) if former else spec
-            spec = replace(spec, started_at=next(self.agent.clock))
+            spec = replace(spec, started_at=next(self.agent.clock) * self.reports_starts)
         else:
             ports, meta = (80,), {"version": self.versions[name]}
             spec = WorkloadSpec(service="api", kind="container", network_namespace=process, meta=meta)
@@ -427,7 +427,7 @@ def test_a_rollback_during_an_outage_returns_to_the_port_that_other_hosts_know()
 
 def shop_world():
     world = World(random.Random(0), Counter(), [])
-    world.is_faulty = False
+    world.reports_starts, world.is_faulty = True, False
     return world
 
 
