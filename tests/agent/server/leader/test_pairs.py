@@ -102,7 +102,7 @@ async def test_a_crawler_displaces_no_caller():
 async def test_an_agent_keeps_a_pair_until_the_leader_has_stored_it(autojump_clock):
     leader, traffic = Leader(), [ObservedListener("db", False, 1.0, (Edge("web", "", "", 1, 0),))]
     reporter = PairReporter(
-        SimpleNamespace(workers=()), lambda _: traffic, leader.pairs.report, leader.now_s, node="n1"
+        SimpleNamespace(workers=(), is_complete=True), lambda _: traffic, leader.pairs.report, leader.now_s, node="n1"
     )
     leader.is_down = True
     assert not await reporter.flush()
