@@ -33,7 +33,7 @@ class Adoption:
         configurator: Configurator,
         drainer: Drainer,
         usage: ServiceUsage,
-        host_secret: HostSecret | None = None,
+        host_secret: HostSecret,
     ) -> None:
         self._directory = directory
         self._places = places
@@ -41,7 +41,7 @@ class Adoption:
         self._configurator = configurator
         self._drainer = drainer
         self._usage = usage
-        self._host_secret = host_secret or HostSecret()
+        self._host_secret = host_secret
 
     async def take_over(self, nursery: trio.Nursery) -> None:
         """Adopt the proxy workers that a previous agent left running, and delete the control sockets of dead ones."""

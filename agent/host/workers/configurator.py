@@ -30,7 +30,7 @@ class Configurator:
         places: Sequence[WorkerSlot],
         sockets: SocketTable,
         drainer: Drainer,
-        netns_broker: str = "",
+        netns_broker: str,
     ) -> None:
         self.accepted: WorkerConfig | None = None
         self.taken: Mapping[ListenerKey, str] = {}  # the result of the last `configure`

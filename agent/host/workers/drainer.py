@@ -32,10 +32,10 @@ class Drainer:
         self,
         drain_time_s: float,
         metrics: WorkerMetrics,
-        before_drain: BeforeDrain | None = None,
+        before_drain: BeforeDrain | None,
         *,
-        replaced: ReplacedWorkers | None = None,
-        has_drain_time: bool = False,
+        replaced: ReplacedWorkers,
+        has_drain_time: bool,
     ) -> None:
         self._metrics = metrics
         self._replaced = replaced
@@ -73,8 +73,7 @@ class Drainer:
     async def _hand_over(self, worker: Worker) -> None:
         worker.client.close()
         await self._metrics.retire_increase(worker)
-        if self._replaced is not None:
-            await self._replaced.add(worker)
+        await self._replaced.add(worker)
 
     def _request_for(self, worker: Worker) -> Drain | Retain:
         """Decide whether a worker is retained, and log that decision for an upgrade."""
@@ -90,8 +89,6 @@ class Drainer:
 
     async def end_retention(self, reason: str, request: Drain | None = None) -> None:
         """Drain the retained workers, by default like any replaced worker."""
-        if self._replaced is None:
-            return
         async with trio.open_nursery() as nursery:
             for worker in self._replaced.workers:
                 if worker.is_retained:

@@ -74,10 +74,10 @@ class Workers(Protocol):
         """The workers that are currently connected."""
         ...
 
-
-def has_all_workers(supervisor: Workers) -> bool:
-    """Return whether `workers` has every worker that accepts connections, by the optional property `is_complete`."""
-    return getattr(supervisor, "is_complete", True)
+    @property
+    def is_complete(self) -> bool:
+        """True if `workers` has every worker that accepts connections."""
+        ...
 
 
 class _Copy(NamedTuple):
@@ -134,7 +134,7 @@ class TrafficMemory:
         For a proxy worker that exited during that period, its whole last hour of traffic is included. Raises
         Unreachable if there are workers but none responds.
         """
-        is_complete = has_all_workers(self._supervisor)
+        is_complete = self._supervisor.is_complete
         replaced = self._replaced()
         responses, failures = await _query_workers((*self._supervisor.workers, *replaced), since_s)
         if failures and not responses:

@@ -10,7 +10,7 @@ import trio
 
 from agent.common.rpc.calls import ReportPairsCall
 from agent.dataplane.control import ListPairs, PairsReply
-from agent.host.workers.edges import WORKER_TIMEOUT_S, Workers, has_all_workers
+from agent.host.workers.edges import WORKER_TIMEOUT_S, Workers
 from agent.host.workers.place import Worker
 from mesh.authz.edges import ObservedListener, pair_of
 from mesh.errors import MeshError
@@ -93,7 +93,7 @@ class PairReporter:
 
     async def _report(self) -> bool:
         async with self._reporting:
-            is_complete = await self.read() and has_all_workers(self._supervisor)
+            is_complete = await self.read() and self._supervisor.is_complete
             unsent = iter(tuple(self._pending.items()))
             try:
                 while calls := tuple(islice(unsent, REPORT_PAIRS_MAX)):

@@ -93,7 +93,7 @@ class ReplacedWorkers:
             client.close()
             return False
         await nursery.start(client.run)
-        await self._ping(worker, client)  # as the first request, it shows the worker that this agent enforces denies
+        await self._ping(worker, client)  # without this first request, a retained worker of PREVIOUS would drain
         worker.client = client  # from here on, other tasks send requests too
         await nursery.start(self._follow, worker)
         if worker.unconfirmed is not None:

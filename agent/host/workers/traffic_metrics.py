@@ -6,7 +6,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.dataplane.control import Count, CountReply
-from agent.host.workers.edges import Workers, has_all_workers
+from agent.host.workers.edges import Workers
 from agent.host.workers.external_traffic import PID, ExternalTraffic
 from agent.host.workers.place import Worker
 from agent.system.ticks import tick_after
@@ -105,7 +105,7 @@ class TrafficMetricsReader:
                 found[worker.pid] = reply.shown
 
         workers = self._supervisor.workers
-        is_complete = has_all_workers(self._supervisor)
+        is_complete = self._supervisor.is_complete
         async with trio.open_nursery() as nursery:
             for worker in workers:
                 nursery.start_soon(ask, worker)

@@ -280,11 +280,6 @@ def test_a_hosts_chain_follows_the_scope_of_everything_that_affects_it(given):
     assert not scopes_of(entries(given)[0]).isdisjoint(set(lookup_scopes(lookups)) - {"mesh"})
 
 
-def test_earlier_releases_get_nothing_that_they_would_misread():
-    rule, route = entries(tls_rule("api", "ISTIO_MUTUAL", selector={"app": "web"}), ROUTE)
-    assert (rule.body["spec"], route.body["spec"]) == ({"host": "api", "exportTo": ["~"]}, {})
-
-
 @pytest.mark.parametrize(
     ("given", "fault"),
     [

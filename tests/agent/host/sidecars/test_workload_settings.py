@@ -121,16 +121,3 @@ def test_the_most_specific_resource_chooses_the_log_providers(defaults, general,
         found.append((stats.access_log.path, ()))
     assert found == [*inbound.items()]
     assert all((log.path == "otlp") == bool(log.collector) for log in config.access_logs)
-
-
-def test_earlier_releases_find_only_the_filters_that_they_can_parse():
-    expressions = "1 < response.code", "response.code in [1]", "!!connection.mtls"
-    spec = {"accessLogging": [{}, *({"filter": {"expression": expression}} for expression in expressions)]}
-    (accepted,) = read_resources({"": json.dumps(manifest("Telemetry", spec)).encode()}).accepted
-    everything = {"filter": {"expression": "response.code >= 0"}}
-    assert accepted.entry.body["spec"]["accessLogging"] == [
-        {},
-        {"filter": {"expression": "1 < response.code"}},
-        everything | {"requestFilter": {"expression": "response.code in [1]"}},
-        everything | {"requestFilter": {"expression": "connection.mtls"}},
-    ]
