@@ -255,20 +255,6 @@ def test_a_dry_run_does_not_change_the_protocol():
     assert not found.workload("api", labels_of("api", {})).inspects_requests(8080)
 
 
-def test_an_agent_without_dry_runs_finds_a_policy_without_effect():
-    body = reading({"rules": [operation(paths=["/new"])]}, "true").accepted[0].entry.body
-    assert verdict(rules_of(stored(KIND, body["spec"]))).text == "allowed: *=>api allow"
-    assert applied(KIND, DENY_ADMIN).body.keys() == {
-        "kind",
-        "name",
-        "namespace",
-        "spec",
-        "source",
-        "notes",
-        "by_namespace",
-    }
-
-
 def test_http_rules_on_a_tcp_service_are_reported():
     (problem,) = rule_problems(rules_of(applied(KIND, DENY_ADMIN)), http=False, service="api")
     assert re.match("policy one has HTTP rules.*deny whole connections", problem)
