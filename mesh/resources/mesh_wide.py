@@ -28,7 +28,7 @@ from mesh.resources.istio.cluster_registry import is_registered, registries
 from mesh.resources.istio.collectors import MeshTracing, mesh_tracing
 from mesh.resources.istio.destination_rule import limit
 from mesh.resources.istio.identity_labels import may_rename, names_workload
-from mesh.resources.istio.log_providers import LogProviders, log_providers, standalone_logging
+from mesh.resources.istio.log_providers import LogProviders, log_providers
 from mesh.resources.istio.mesh_config import default_retry
 from mesh.resources.istio.schemas import PEER_AUTHENTICATION
 from mesh.resources.istio.service_entry import Endpoint, ExternalPort, endpoint_of, external_ports
@@ -52,21 +52,16 @@ class Workload(msgspec.Struct, frozen=True):
     """The settings in one PeerAuthentication, Telemetry or Sidecar. None is not specified.
 
     `level` is 0 for a resource with a selector, 1 for a whole namespace and 2 for the whole mesh.
-    Proxies follow `log_rules`. The released fields `logs_*` and `logged_statuses*` only summarize them.
     """
 
     mtls: MtlsMode | None = None
     mtls_at: dict[str, MtlsMode] | None = None  # by application port
-    logs_in: bool | None = None
-    logs_out: bool | None = None
-    logged_statuses: tuple[int, ...] | None = None  # of inbound requests
     mesh_only: bool | None = None
     calls: EgressScope | None = None  # the destinations that may be called without an upstream
     connections_max: int | None = None  # inbound
     trace_sampling: float | None = None  # the fraction of new traces that is recorded
     source: Source | None = None
     level: int = 0
-    logged_statuses_out: tuple[int, ...] | None = None
     spans_disabled: bool | None = None
     services: tuple[str, ...] = ()  # of `targetRefs`; empty for all that the selector matches
     metric_overrides: tuple[MetricOverride, ...] = ()
@@ -253,18 +248,12 @@ def workload_of(document: Document) -> Workload:
     """Parse a PeerAuthentication, a Telemetry or a Sidecar. Raises ConfigError, naming the field."""
     spec = document.table
     require_targets(spec)
-    rules = telemetry.log_rules(spec)
-    inbound, outbound = standalone_logging([rules], "inbound"), standalone_logging([rules], "outbound")
     mode = spec.table("outboundTrafficPolicy").text("mode")
     http = spec.table("inboundConnectionPool").table("http")
     workload = Workload(
         mtls=_MODES.get(spec.table("mtls").text("mode")),
         mtls_at=_modes_at(spec),
-        log_rules=rules,
-        logs_in=inbound.enabled,
-        logs_out=outbound.enabled,
-        logged_statuses=inbound.statuses,
-        logged_statuses_out=outbound.statuses,
+        log_rules=telemetry.log_rules(spec),
         mesh_only=mode == "REGISTRY_ONLY" if mode else None,
         calls=egress_scope(spec, document.namespace),
         connections_max=limit(spec.table("inboundConnectionPool").table("tcp"), "maxConnections") or None,

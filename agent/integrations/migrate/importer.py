@@ -108,7 +108,7 @@ class Import:
     def _require_mesh(self) -> None:
         if self._mesh.call("GET", "/v1/acl/mode", accept=(404,)).status_code == 404:
             raise Refused(
-                f"the target, {self._mesh}, runs Consul or an old version of Mesh. -http-addr, MESH_HTTP_ADDR and "
+                f"the target, {self._mesh}, runs Consul, not Mesh. -http-addr, MESH_HTTP_ADDR and "
                 "CONSUL_HTTP_ADDR name the Mesh agent; name Consul's with -consul-http-addr"
             )
         require_readable(self._mesh)

@@ -97,11 +97,6 @@ def as_mesh_log(outputs: tuple[LogOutput, ...] | None) -> Logging | None:
     return None
 
 
-def standalone_logging(resources: Iterable[Sequence[LogRule]], side: LoggedSide) -> Logging:
-    """Return what these rules log where no provider is defined. An expression counts as all statuses."""
-    return as_mesh_log(LogProviders().outputs(resources, side)) or Logging(enabled=True)
-
-
 def log_providers(settings: Table) -> LogProviders:
     """Read the mesh-wide settings. An invalid stored provider counts as not defined."""
     defined, defaults = {}, tuple[str, ...]()

@@ -1,4 +1,4 @@
-"""Security resources for tests: as a user applies them, and as an earlier release stored them."""
+"""Security resources for tests: as a user applies them, and as stored data may have them."""
 
 import json
 

@@ -147,7 +147,7 @@ def test_an_invalid_export_to_is_rejected(export_to):
         assert "exportTo[0]" in str(fault)
 
 
-def test_a_route_with_annotations_or_a_changed_meaning_is_sent_only_to_its_callers():
+def test_a_route_with_annotations_or_a_mirror_is_sent_only_to_its_callers():
     spec = {"parentRefs": [PARENT], "rules": [{"backendRefs": [{"name": "api"}]}]}
     annotated = manifest("HTTPRoute", "api", spec, annotations={"timeout.linkerd.io/request": "1s"})
     rule = {"route": [{"destination": {"host": "api"}}], "mirror": {"host": "api"}}
