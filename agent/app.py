@@ -72,6 +72,7 @@ from agent.system.runtime import Runtime
 from agent.system.ticks import tick_after
 from agent.system.version import CONSUL_API_VERSION, VERSION, BuildInfo
 from agent.system.watchdog import run_watchdog
+from agent.upgrade.joining import check_after_join
 from mesh.errors import ConfigError, MeshError
 from mesh.gossip.links import is_linked
 
@@ -96,11 +97,13 @@ async def run_agent(
     *,
     load_again: Callable[[], AgentConfig] | None = None,
     signals: StopSignals = stop_signals,
+    checks_upgrade: bool = False,
 ) -> int:
     """Run one agent until a signal or `/v1/agent/leave` stops it, and return the exit status.
 
     `load_again` is a function that rereads the configuration on SIGHUP and `/v1/agent/reload`. If it is None, a reload
-    reuses `config`. A program that handles the process's signals itself replaces `signals`.
+    reuses `config`. A program that handles the process's signals itself replaces `signals`. With `checks_upgrade`, a
+    server leaves again if it would begin an upgrade whose changes are not accepted (`agent.upgrade`).
 
     The exit status is 0 after a clean shutdown. It is 1 if the agent could not start or an essential component failed;
     the reason is then printed to standard error in one line.
@@ -119,7 +122,9 @@ async def run_agent(
             with hold_spares(AGENT_SPARES), locked_data_dir(config.data_dir), pid_file(config.pid_file):
                 own_id = node_id(config, runtime.new_uuid)
                 migrate_data_dir(config, own_id)
-                return await _run_with_restarts(config, runtime, output, own_id, load_again, signals)
+                return await _run_with_restarts(
+                    config, runtime, output, own_id, load_again, signals, checks_upgrade=checks_upgrade
+                )
         except* ConfigError as group:
             reasons.append(_first_exception(group))
         except* Exception as group:
@@ -142,6 +147,8 @@ async def _run_with_restarts(
     own_id: str,
     load_again: Callable[[], AgentConfig] | None,
     signals: StopSignals,
+    *,
+    checks_upgrade: bool,
 ) -> int:
     """Run the agent, and start it again in this process for a new address or primary, or after a suspension."""
     loaded = config
@@ -161,6 +168,7 @@ async def _run_with_restarts(
             text = "primary_datacenter is ignored: `mesh operator datacenter promote` has made %s the primary"
             _LOG.warning(text, current.primary_datacenter)
         agent = Agent(current, runtime, output, node_id=own_id, load_again=load)
+        agent.checks_upgrade = checks_upgrade
         agent.current_address = partial(_current_address, config)
         with expecting_address(current.bind_address) if recorded_interface(config) else nullcontext():
             status = await agent.run(signals)
@@ -253,7 +261,8 @@ class Agent:
         """True if the agent has stopped in order to start again with other settings."""
         self.current_address: Callable[[], str] = lambda: config.bind_address
         """Callback that returns the address that a new start would bind."""
-        self._copy_error: ConfigError | None = None
+        self._stop_error: ConfigError | None = None
+        self.checks_upgrade = False
         self._rejoins = False  # keep the peer list after a graceful leave, to rejoin at the next start
         self._is_leaving = False
         self._is_serving = False
@@ -299,8 +308,8 @@ class Agent:
                 nursery.start_soon(probe_server.run)
                 await self._serve()
                 nursery.cancel_scope.cancel()
-        if self._copy_error is not None:
-            raise self._copy_error
+        if self._stop_error is not None:
+            raise self._stop_error
         return 0
 
     async def _serve(self) -> None:
@@ -428,6 +437,8 @@ class Agent:
             nursery.start_soon(self._stop_if_copy, copies)
             nursery.start_soon(self._restart_after, self._address_change)
             cluster = self._cluster
+            if self.checks_upgrade and not isinstance(cluster, ClientCluster):
+                nursery.start_soon(self._leave_unaccepted_upgrade, cluster)
             change = cluster.restart_needed if isinstance(cluster, ClientCluster) else cluster.primary_change
             nursery.start_soon(self._restart_after, change)
             if cluster.port.trust.roots or knows_peers(config.data_dir):
@@ -577,14 +588,24 @@ class Agent:
 
     async def _stop_if_copy(self, copies: CopyDetector) -> None:
         """Stop without a leave, which would remove the original, once this host is known to be a copy of another."""
-        self._copy_error = await copies.find_original()
-        if self._copy_error is None:
+        self._stop_error = await copies.find_original()
+        if self._stop_error is None:
             return
         self._host.stop_syncing()
-        _LOG.error("%s", self._copy_error)
+        _LOG.error("%s", self._stop_error)
         self._scope.deadline = min(self._scope.deadline, trio.current_time() + STOP_DEADLINE_S)
         self._has_left = True  # the workers drain
         self._stop_requested.set()
+
+    async def _leave_unaccepted_upgrade(self, server: "ServerCluster") -> None:
+        try:
+            await check_after_join(server, self._config)
+        except ConfigError as error:
+            *listed, next_step = str(error).splitlines()
+            for line in filter(None, listed):
+                _LOG.error("%s", line)
+            self._stop_error = ConfigError(next_step)
+            await self.leave()
 
     async def _restart_after(self, change: Callable[[], Awaitable[str]]) -> None:
         """Stop without a leave once `change` returns its description, so that `run_agent` starts a new agent."""

@@ -3,9 +3,9 @@
 | Module | Purpose |
 |---|---|
 | `listing` | Builds the list from a state and the members. A new source of changes goes in its `_SOURCES`. |
-| `defaults`, `members` | The sources |
+| `defaults`, `workloads`, `members` | The sources |
 | `stored_state` | Reads the state from a backup, or from a stopped server's folder |
-| `gate` | Keeps the first server from starting while the list is neither empty nor accepted |
+| `gate`, `joining`, `outcome` | Keep the first server from running while the list is neither empty nor accepted |
 
 `mesh upgrade check` builds the list from a running agent's responses. The packages and the chart run that before they
 change anything. Nothing here writes to the cluster.

@@ -272,7 +272,9 @@ def mesh_wide_tcp(cluster: StoredCluster) -> Iterator[Change]:
     for sidecar in cluster.sidecars:
         assert sidecar.proxy is not None
         name = service_of(sidecar)
-        if sidecar.proxy.config.get("protocol") or cluster.config.service(name).defaults.protocol:
+        service = cluster.config.service(name)
+        was_implied = service.is_protocol_implied and service.entry("service-defaults") is not None
+        if sidecar.proxy.config.get("protocol") or service.defaults.protocol or was_implied:
             continue
         proxy = with_defaults(sidecar.proxy, cluster.config)
         as_declared = replace(proxy, config={**proxy.config, "protocol": "tcp"})

@@ -4,37 +4,58 @@ The packages and the chart check before they stop the running agent. This check 
 precedes all migrations, so the earlier version can be started again.
 """
 
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
+from pathlib import Path
 
 from agent.common.config import AgentConfig
 from agent.upgrade.change import RELEASE, Change, format_changes, format_names, in_order
 from agent.upgrade.listing import has_begun, list_changes
 from agent.upgrade.members import Members, request_members
-from agent.upgrade.outcome import Outcome
+from agent.upgrade.outcome import Outcome, record_outcome
 from agent.upgrade.stored_state import state_in_folder
 from mesh.agent_levels import PREVIOUS
 from mesh.errors import ConfigError
+from mesh.gossip.members import Member
 from mesh.model.check import SERF_HEALTH_ID, Check
 from mesh.model.query import ListNodeHealth
 from mesh.state import queries
 from mesh.state.store import Store
 
 
-async def check_before_start(config: AgentConfig, outcome: Outcome | None) -> None:
-    """Raise ConfigError with the list of changes, unless that is empty. `outcome` is that of an earlier check."""
+async def check_before_start(config: AgentConfig, outcome: Outcome | None) -> bool:
+    """Raise ConfigError with the list of changes, unless that is empty. `outcome` is that of an earlier check.
+
+    Return False if the server has never been in a cluster, so that nothing could be checked.
+    """
     assert config.raft_folder is not None
     store = state_in_folder(config.raft_folder)
-    if not store.cluster_id:  # the server has never been in a cluster
-        return
+    if not store.cluster_id:
+        return False
     members = await request_members(config)
     if not has_begun(store, members):
         unchecked = () if outcome == "passed" else _unchecked_members(store, members, config.node_name)
-        if changes := in_order((*list_changes(store, members, config.datacenter), *unchecked)):
-            raise ConfigError(
-                f"the upgrade to {RELEASE} would change this cluster:\n\n{format_changes(changes)}\n\n"
-                "Nothing was changed. Start the earlier version again to correct these entries, or accept them: "
-                f"start this version once with -accept-upgrade={RELEASE}, or with MESH_ACCEPT_UPGRADE={RELEASE}"
-            )
+        _require_none((*list_changes(store, members, config.datacenter), *unchecked), "Start the earlier version again")
+    return True
+
+
+def check_joined_cluster(store: Store, lan: Iterable[Member], wan: Iterable[Member], config: AgentConfig) -> None:
+    """Raise ConfigError with the list of changes, unless that is empty or another server has begun the upgrade."""
+    members = Members(
+        lan={member.name: member.tags for member in lan if member.status != "left" and member.name != config.node_name},
+        wan={member.name: member.tags for member in wan if member.status != "left"},
+    )
+    if not has_begun(store, members):
+        _require_none(list_changes(store, members, config.datacenter), "This server has left. Use another server")
+    record_outcome(Path(config.data_dir), "accepted")
+
+
+def _require_none(changes: Iterable[Change], first_step: str) -> None:
+    if ordered := in_order(changes):
+        raise ConfigError(
+            f"the upgrade to {RELEASE} would change this cluster:\n\n{format_changes(ordered)}\n\nNothing was changed. "
+            f"{first_step} to correct these entries. To accept them, start this version once with "
+            f"-accept-upgrade={RELEASE}, or with MESH_ACCEPT_UPGRADE={RELEASE}"
+        )
 
 
 def _unchecked_members(store: Store, members: Members, own_name: str) -> Iterator[Change]:

@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from agent.upgrade import defaults
+from agent.upgrade import defaults, workloads
 from agent.upgrade.change import Change, format_names, in_order
 from agent.upgrade.cluster import StoredCluster
 from agent.upgrade.members import Members, is_upgraded, older_members
@@ -22,6 +22,8 @@ _SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
     defaults.retry_budgets,
     defaults.gateway_behaviour,
     defaults.mesh_wide_tcp,
+    workloads.early_workloads,
+    workloads.separate_registrations,
 )
 
 

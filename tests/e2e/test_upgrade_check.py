@@ -151,3 +151,36 @@ def test_a_member_that_does_not_respond_is_unknown_until_that_is_accepted(cluste
     assert "unknown: c1: its release is not known" in server.log.read_text()
     restart(server, ROOT, f"-accept-upgrade={RELEASE}")
     server.wait_ready()
+
+
+def test_a_replacement_server_leaves_again_until_the_changes_are_accepted(cluster, tmp_path):
+    (server,) = cluster.servers
+    server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"strict_paths": False}})
+    flags = "-server", f"-retry-join={server.gossip_address}", "-proxy-workers=1"
+    cluster.servers.append(new := AgentProcess("s2", tmp_path, *flags, environment=UNACCEPTED))
+    new.start()
+    assert new.running.wait(READY_S) == 1
+    assert "setting: proxy-defaults global: sets strict_paths = false" in new.log.read_text()
+
+    def raft_servers():
+        return [row["Node"] for row in json.loads(server.get("/v1/operator/raft/configuration"))["Servers"]]
+
+    wait_until(lambda: server.writes() and raft_servers() == ["s1"])
+    new.start(f"-accept-upgrade={RELEASE}")
+    wait_until(lambda: "s2" in raft_servers())
+
+
+def test_the_packages_check_passes_a_client_and_can_accept_for_a_silent_server(cluster, tmp_path):
+    (server,), (client,) = cluster.servers, cluster.clients
+    server.stop()
+
+    def check(agent, *flags):
+        settings = {"server": agent is server, "data_dir": str(agent.data_dir), "client_addr": agent.address}
+        (config := tmp_path / "package.json").write_text(json.dumps(settings | {"bind_addr": agent.address}))
+        command = [sys.executable, "-m", "agent", "upgrade", "check", f"-config-dir={config}", *flags]
+        return subprocess.run(command, capture_output=True, text=True, timeout=READY_S, check=False, cwd=ROOT)
+
+    assert check(client).returncode == 0
+    failed = check(server)
+    assert (failed.returncode, server.address in failed.stderr, "-accept" in failed.stderr) == (1, True, True)
+    assert [check(server, "-accept").returncode, check(server).returncode] == [0, 0]

@@ -96,8 +96,7 @@ async def _load_and_run(read: Callable[[], AgentConfig], accepted_release: str) 
         from agent.host.workers.process import stopped_groups, usable_cores
 
         config, has_other_core = read(), usable_cores() > 1
-        if config.server:
-            await _check_upgrade(config, accepted_release)
+        checks_upgrade = config.server and not await _may_upgrade(config, accepted_release)
         data_dir, has_broker = Path(config.data_dir), bool(config.netns_broker)
         groups = [] if config.dev_mode else await stopped_groups(data_dir, has_broker=has_broker)
         if groups and has_other_core:
@@ -106,26 +105,34 @@ async def _load_and_run(read: Callable[[], AgentConfig], accepted_release: str) 
         from agent.system.runtime import Runtime
     if groups and not has_other_core:
         await groups[0].preload_worker(len(groups))
-    return await run_agent(config, Runtime(), load_again=read)
+    return await run_agent(config, Runtime(), load_again=read, checks_upgrade=checks_upgrade)
 
 
-async def _check_upgrade(config: AgentConfig, accepted_release: str) -> None:
-    """Raise ConfigError if this server would begin an upgrade whose changes the operator has not accepted."""
+async def _may_upgrade(config: AgentConfig, accepted_release: str) -> bool:
+    """Return False if the server has no data yet, so that the check before an upgrade has to follow its join.
+
+    Raises ConfigError if it would begin an upgrade whose changes the operator has not accepted.
+    """
     from agent.server.raft.recovery import stored_level
     from agent.system.process import locked_data_dir
     from agent.upgrade.change import RELEASE
     from agent.upgrade.outcome import record_outcome, recorded_outcome
     from mesh.agent_levels import PREVIOUS
 
-    level = stored_level(config.raft_folder) if config.raft_folder else None
-    if level is None or level > PREVIOUS.formats or (outcome := recorded_outcome(Path(config.data_dir))) == "accepted":
-        return
+    if config.raft_folder is None:
+        return True
+    if (level := stored_level(config.raft_folder)) is None:
+        return accepted_release == RELEASE
+    if level > PREVIOUS.formats or (outcome := recorded_outcome(Path(config.data_dir))) == "accepted":
+        return True
     with locked_data_dir(config.data_dir):
         if accepted_release != RELEASE:
             from agent.upgrade.gate import check_before_start
 
-            await check_before_start(config, outcome)
+            if not await check_before_start(config, outcome):
+                return False
         record_outcome(Path(config.data_dir), "accepted")
+    return True
 
 
 FORMAT_OPTION = click.Option(

@@ -1,5 +1,6 @@
 """`mesh upgrade check`."""
 
+import shlex
 import sys
 from contextlib import suppress
 from pathlib import Path
@@ -8,7 +9,7 @@ from typing import Any, cast
 import click
 import msgspec
 
-from agent.cli.common.client import Api, connect, given_setting
+from agent.cli.common.client import Api, CallFailed, connect, given_setting
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
 from agent.cli.common.output import print_json, printable
 from agent.cluster.gossip.servers import SERVER_ROLE, VERSION_TAG, is_too_old
@@ -32,7 +33,7 @@ def upgrade() -> None:
 @click.option(
     "-config-dir",
     type=click.Path(path_type=Path),
-    help="Find the agent by its configuration, and check nothing if it is a client. The packages use this.",
+    help="Find the agent by its configuration, and check only if it is a server that needs that. The packages use this.",
 )
 @api_flags
 @format_flag
@@ -45,21 +46,41 @@ def check(*, accept: bool, config_dir: Path | None, output_format: str, **_: obj
 
     The exit status is 0 if the upgrade may proceed, and 1 otherwise. The command needs a management token.
     """
-    changes, is_accepted = _check(accept=accept) if config_dir is None or _select_server(config_dir) else (None, True)
+    is_settled = config_dir is not None and _is_settled(config_dir, accept=accept)
+    try:
+        changes, is_accepted = (None, True) if is_settled else _check(accept=accept)
+    except CallFailed:
+        if config_dir:
+            click.echo(f"The check could not run. To upgrade without it: {_accept_command(config_dir)}", err=True)
+        raise
     if output_format == "json":
         print_json({"Changes": msgspec.to_builtins(changes or []), "MayProceed": is_accepted or not changes})
     else:
-        _print_result(changes, is_accepted=is_accepted)
+        _print_result(changes, config_dir, is_accepted=is_accepted)
     if changes and not is_accepted:
         raise SystemExit(1)
 
 
-def _select_server(config_dir: Path) -> bool:
-    """Make the configured agent the default of -http-addr. Return False if it is a client."""
+def _is_settled(config_dir: Path, *, accept: bool) -> bool:
+    """Return whether the configured agent needs no check. Otherwise make its address the default of -http-addr.
+
+    This calls no agent, so it also lets an operator accept the upgrade of a server that does not respond.
+    """
     from agent.cli.local.run_agent import read_configuration
+    from agent.server.raft.recovery import stored_level
 
     try:
         config = read_configuration((config_dir,), None, (), {})
+    except ConfigError:
+        return True  # the agent reports this when it starts, and checks once the files are corrected
+    level = stored_level(config.raft_folder) if config.server and config.raft_folder else None
+    if level is None or level > PREVIOUS.formats:
+        return True
+    try:
+        if accept:
+            record_outcome(Path(config.data_dir), "accepted")
+        if recorded_outcome(Path(config.data_dir)) == "accepted":
+            return True
     except ConfigError as error:
         raise click.ClickException(str(error)) from None
     if not given_setting("http-addr") and (binds := config.client_binds("http")):
@@ -68,7 +89,7 @@ def _select_server(config_dir: Path) -> bool:
         click.get_current_context().params["http_addr"] = (
             host if host.startswith("unix:") else join_address((host, port))
         )
-    return config.server
+    return False
 
 
 def _check(*, accept: bool) -> tuple[list[Change] | None, bool]:
@@ -120,7 +141,7 @@ def _changes(api: Api, datacenter: str) -> list[Change] | None:
     return list_changes(store, members, datacenter)
 
 
-def _print_result(changes: list[Change] | None, *, is_accepted: bool) -> None:
+def _print_result(changes: list[Change] | None, config_dir: Path | None, *, is_accepted: bool) -> None:
     if not changes:
         text = "This host may be upgraded." if changes is None else f"The upgrade to {RELEASE} changes no call."
         click.echo(text)
@@ -130,11 +151,11 @@ def _print_result(changes: list[Change] | None, *, is_accepted: bool) -> None:
     if is_accepted:
         click.echo("\nThe changes are accepted. Upgrade this server next.")
     else:
-        click.echo(
-            f"\nCorrect these entries, or accept them on the first server: {_own_command()} upgrade check -accept"
-        )
+        click.echo(f"\nCorrect these entries, or accept them on the first server: {_accept_command(config_dir)}")
 
 
-def _own_command() -> str:
-    """Return this version's command. Before an upgrade, `mesh` on the PATH is still the earlier one."""
-    return str(Path(sys.executable).with_name("mesh"))
+def _accept_command(config_dir: Path | None) -> str:
+    """Return the command with this version's path. Before an upgrade, `mesh` on the PATH is still the earlier one."""
+    given = {"config-dir": str(config_dir or ""), "http-addr": "" if config_dir else given_setting("http-addr")}
+    flags = (f"-{name}={value}" for name, value in given.items() if value)
+    return shlex.join((str(Path(sys.executable).with_name("mesh")), "upgrade", "check", *flags, "-accept"))

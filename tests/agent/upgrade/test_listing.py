@@ -7,16 +7,22 @@ from agent.upgrade.listing import list_changes
 from agent.upgrade.members import Members
 from agent.upgrade.stored_state import state_in_backup
 from mesh.agent_levels import AGENT_LEVEL, PREVIOUS
-from mesh.model.command import PairsRecord
+from mesh.model.command import PairsRecord, Register
 from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS, ConfigEntry
 from mesh.model.pairs import Pair
+from mesh.model.query import ListNodeHealth
+from mesh.state import queries
 from tests.support.gateways import gateway_api
 from tests.tools.record_release import RELEASED, RELEASES
 
 
-def installed(*manifests, lacks_defaults=True):
+def installed(*manifests, lacks_defaults=True, has_early_workloads=False):
     """Return the previous release's cluster with containers, units and a gateway."""
     store = state_in_backup((RELEASED / RELEASES[-1] / "installed.snap").read_bytes())
+    for row in () if has_early_workloads else queries.run(store, ListNodeHealth()).value:
+        for service in row.services:
+            if service.proxy and service.proxy.is_host_workload:
+                service.proxy.config["preserve_source_ip"] = False  # root's process sends it, but the recorder did not
     if lacks_defaults:
         store.config.rows[CLUSTER_DEFAULTS] = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": {"protocol": "auto"}})
         del store.config.rows[PROXY_DEFAULTS]
@@ -114,6 +120,24 @@ def test_a_mesh_wide_tcp_lists_the_services_whose_routes_need_http():
     store.config.rows[PROXY_DEFAULTS] = ConfigEntry(*PROXY_DEFAULTS, {"Config": {"protocol": "tcp"}})
     assert ("rule", "port 9001 of api") in listed(store)
     assert ("rule", "port 8000 of web") not in listed(store)
+
+
+def test_early_workloads_lose_their_other_ports_and_an_inherited_source_address():
+    store = installed(lacks_defaults=False, has_early_workloads=True)
+    assert listed(store) >= {("unknown", "calls to cart"), ("unknown", "calls to ledger")}
+    assert ("setting", "cart") not in listed(store)
+    store.config.rows[PROXY_DEFAULTS] = ConfigEntry(*PROXY_DEFAULTS, {"Config": {"preserve_source_ip": True}})
+    assert ("setting", "cart") in listed(store)
+
+
+def test_a_units_separate_registration_is_listed():
+    store = installed(lacks_defaults=False)
+    unit = next(
+        one for row in queries.run(store, ListNodeHealth()).value for one in row.services if one.service == "report"
+    )
+    node, stale = store.catalog.nodes["host1"], replace(unit, service_id="report-stale", meta={})
+    store.apply(10**6, Register(node=node, service=stale), set())
+    assert listed(store) == {("rule", f"{unit.service_id} on host1")}
 
 
 def test_older_members_and_datacenters_are_listed_by_name():

@@ -1,0 +1,52 @@
+"""The changes for containers and units that joined before 0.8.0, and kept that release's behaviour until now.
+
+They happen when each host is upgraded. Stopped workloads are not in the catalog.
+"""
+
+from collections.abc import Iterator
+
+from agent.upgrade.change import Change
+from agent.upgrade.cluster import StoredCluster, service_of
+from mesh.model.host_workloads import KIND_KEY, LISTED_AS_KEY
+from mesh.names import fold
+from mesh.proxy_settings import ProxySettings
+
+_SOURCE_IP = ProxySettings.preserve_source_ip.key
+
+
+def early_workloads(cluster: StoredCluster) -> Iterator[Change]:
+    """Yield the changes for the workloads from before 0.7.0, which alone have no setting for the source address."""
+    for sidecar in cluster.sidecars:
+        proxy, name = sidecar.proxy, service_of(sidecar)
+        if not (proxy and proxy.is_host_workload and proxy.local_service_port) or _SOURCE_IP in proxy.config:
+            continue
+        if len(proxy.local_service_ports) <= 1:
+            yield Change(
+                kind="unknown",
+                subject=f"calls to {name}",
+                text=f"no longer reach port {proxy.local_service_port} if they dial another port that it exposes or "
+                "listens on; dialed ports are not recorded",
+                fix=f"make sure that its callers dial port {proxy.local_service_port}",
+            )
+        if proxy.network_namespace and cluster.mesh_wide.get(_SOURCE_IP) is True:
+            text = f"its containers no longer inherit {_SOURCE_IP}, so their callers appear to be local"
+            yield Change(kind="setting", subject=name, text=text, fix="give them the label mesh.source-ip=caller")
+
+
+def separate_registrations(cluster: StoredCluster) -> Iterator[Change]:
+    """Yield the units whose application's own registration has been a second instance."""
+    for row in cluster.nodes:
+        meshed = {service.proxy.destination_service_id for service in row.services if service.proxy}
+        own = [service for service in row.services if not service.kind and service.service_id not in meshed]
+        for unit in row.services:
+            if unit.kind or unit.meta.get(KIND_KEY) != "unit" or LISTED_AS_KEY in unit.meta:
+                continue
+            for application in own:
+                if fold(application.service) == fold(unit.service) and application.port in (0, unit.port):
+                    yield Change(
+                        kind="rule",
+                        subject=f"{unit.service_id} on {row.node.node}",
+                        text=f"becomes one instance with the registration {application.service_id}, whose checks can "
+                        "then stop its calls, and whose tags and metadata select subsets and policies",
+                        fix="deregister that registration if it is stale",
+                    )
