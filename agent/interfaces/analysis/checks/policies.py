@@ -28,6 +28,7 @@ from agent.interfaces.analysis.checks.intention_advice import add_source
 from agent.interfaces.analysis.checks.login import has_login_claims, may_need_login, unusable_logins
 from agent.interfaces.analysis.checks.pod_identities import check_pod_identities
 from agent.interfaces.analysis.checks.stored_resources import check_stored
+from agent.interfaces.analysis.checks.tcp_services import is_relayed, settings_without_http
 from agent.interfaces.analysis.checks.telemetry import selects_providers, unusable_collectors
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
@@ -125,6 +126,7 @@ class PolicyChecks:
                 *unusable_providers(stored.values(), workloads, inputs),
                 *unusable_collectors(stored.values(), workloads, inputs),
                 *host_conflicts(stored),
+                *settings_without_http(stored.values(), workloads),
                 *unusable_logins(
                     stored.values(), workloads, reads_definitions=inputs.reads_definitions, assumes_envoy=False
                 ),
@@ -436,12 +438,7 @@ def _check_protocols(own: WorkloadPolicies, selected: Sequence[Workload], worklo
 
 
 def _check_intentions(intentions: Sequence[Intention], workloads: Workloads) -> Iterator[Finding]:
-    opaque = {
-        (fold(one.service), fold(one.name))
-        for one in workloads.all
-        if not may_carry_http(one.protocol)
-        and (one.protocol or not workloads.config.workload(one.service, one.labels).inspects_requests(one.port))
-    }
+    opaque = {(fold(one.service), fold(one.name)) for one in workloads.all if is_relayed(one, workloads)}
     for rule in intentions:
         named = (name for service, name in opaque if fold(rule.destination) in (WILDCARD, service))
         if rule.permissions and (closed := set(named)):

@@ -99,6 +99,19 @@ async def test_a_resource_is_reported_only_if_it_does_not_take_effect(kind, spec
     assert text in found.get(code, "")
 
 
+@pytest.mark.parametrize(
+    ("mesh_wide", "registered", "is_reported"),
+    [("tcp", "", True), ("auto", "tcp", True), ("auto", "", False), ("tcp", "http", False)],
+)
+async def test_a_stored_rate_limit_of_a_tcp_service_is_reported(mesh_wide, registered, is_reported):
+    general = ConfigEntry("proxy-defaults", "global", {"Config": {"protocol": mesh_wide}})
+    limit = ConfigEntry("service-defaults", "api", {"RateLimits": {"InstanceLevel": {"RequestsPerSecond": 1}}})
+    found = await findings(await cluster(general, limit, protocol=registered))
+    assert found == (
+        {"no-effect": "RateLimits has no effect, because the protocol of api is tcp"} if is_reported else {}
+    )
+
+
 async def test_a_tcp_service_that_an_extension_closes_is_named():
     backend = await cluster(*entries(json.dumps(extension())), protocol="tcp")
     assert list(await findings(backend)) == ["needs-http"]
