@@ -11,7 +11,7 @@ from agent.cli.diagnosis.check import sort_findings
 from agent.cli.diagnosis.check_queries import Queries
 from agent.interfaces.analysis.checks import cluster, connection
 from agent.interfaces.analysis.checks.cluster import AgentSelf, Analyzed, Health, Member, Overview, Server, Service
-from agent.interfaces.analysis.checks.connection import Gauge, Metrics, check_connection, has_subscriptions
+from agent.interfaces.analysis.checks.connection import Gauge, Metrics, check_connection
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.pod_network import CatalogInstance
 from agent.interfaces.analysis.checks.servers import check_raft_membership
@@ -81,9 +81,6 @@ def test_a_failed_join_matters_only_while_the_agent_is_alone_and_meant_to_join()
 
 
 def test_a_subscription_stream_that_is_down_is_reported_if_the_servers_offer_one():
-    assert has_subscriptions(own(), [server("s1", ft_sub="1"), server("s2", FAILED)])
-    assert not has_subscriptions(own(), [server("s1", ft_sub="1"), server("s2")])
-    assert not has_subscriptions(AgentSelf({}, {"consul": {"server": "true"}}), [server("s1", ft_sub="1")])
     gauges = [("mesh.subscriptions.current", 0), ("mesh.host1.subscriptions.current", 1), ("other", 0)]
     found = [list(connection.check_subscriptions(Metrics((Gauge(*one),)))) for one in gauges]
     assert [[one.level for one in each] for each in found] == [["warning"], ["ok"], []]

@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from agent.cluster.gossip.servers import CLUSTER_TAG, JOIN_TOKEN_ADVICE, REPLICA_TAG, SERVER_ROLE, SUBSCRIPTIONS_TAG
+from agent.cluster.gossip.servers import CLUSTER_TAG, JOIN_TOKEN_ADVICE, REPLICA_TAG, SERVER_ROLE
 from agent.interfaces.analysis.checks.cluster import AgentSelf, Member, check_leader, list_names
 from agent.interfaces.analysis.checks.finding import Finding
 from mesh.causes import Cause
@@ -216,13 +216,6 @@ def _why_no_leader(servers: Sequence[Member]) -> tuple[str, str]:
 
 def _names(members: Sequence[Member], status: int) -> list[str]:
     return sorted(one.name for one in members if one.status == status)
-
-
-def has_subscriptions(own: AgentSelf, members: Sequence[Member]) -> bool:
-    """Return True if the agent is a client, and all live servers offer subscriptions."""
-    servers = [one for one in members if one.tags.get("role") == SERVER_ROLE and one.status == _ALIVE]
-    is_client = own.stats.get("consul", {}).get("server") == "false"
-    return is_client and bool(servers) and all(one.tags.get(SUBSCRIPTIONS_TAG) == "1" for one in servers)
 
 
 def check_subscriptions(metrics: Metrics) -> Iterator[Finding]:

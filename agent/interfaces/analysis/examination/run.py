@@ -101,7 +101,7 @@ class AgentExamination:
         found += connection.check_connection(own, members, leader)
         if own and queries.is_here:
             found += check_pod_network(members, self.node)
-        if own and leader and connection.has_subscriptions(own, members):
+        if own and leader and not own.debug_config.get("ServerMode"):
             found += _check_subscriptions(queries)
         if self._clients_check_cluster or (leader and own and own.debug_config.get("ServerMode")):
             self.scopes["cluster"] = of_members

@@ -302,6 +302,7 @@ async def test_fields_of_newer_clients_are_accepted_if_they_are_empty(api):
 
 
 async def test_the_neutral_model_is_an_entry_and_a_misspelt_field_is_rejected(api):
+    await api.put("/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
     rule = {"action": {"type": "DirectResponse", "status": 418}, "matches": [{"path": {"kind": "exact", "value": "/"}}]}
     entry = {"Kind": "service-traffic", "Name": "web", "Traffic": {"routes": {"hosts": [{"rules": [rule]}]}}}
     assert (await api.put("/v1/config", entry)).text == "true"
