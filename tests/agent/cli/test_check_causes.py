@@ -80,7 +80,7 @@ def test_a_failed_join_matters_only_while_the_agent_is_alone_and_meant_to_join()
     assert levels(AgentSelf({}, failed.stats), server("s1")) == ["ok"]
 
 
-def test_a_subscription_stream_that_is_down_is_reported_if_the_servers_offer_one():
+def test_a_subscription_stream_that_is_down_is_reported():
     gauges = [("mesh.subscriptions.current", 0), ("mesh.host1.subscriptions.current", 1), ("other", 0)]
     found = [list(connection.check_subscriptions(Metrics((Gauge(*one),)))) for one in gauges]
     assert [[one.level for one in each] for each in found] == [["warning"], ["ok"], []]
