@@ -2,10 +2,9 @@
 
 from collections.abc import Iterable, Iterator
 
-from mesh.effective.http_settings import http_settings
-
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.workloads import Workload, Workloads
+from mesh.effective.http_settings import http_settings
 from mesh.findings import kinds
 from mesh.findings.objects import entry_ref, service_ref
 from mesh.model.config_entry import ConfigEntry
