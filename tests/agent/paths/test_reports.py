@@ -38,6 +38,12 @@ def rules(column, *titles):
     return [written for title in titles for written in BY_TITLE[title].for_service(column)]
 
 
+async def store_unchecked(column, **fields):
+    """Store the service-defaults of `api`, even if a write through the API would be rejected."""
+    await column.host.backend.apply(EntriesApply(written=(ConfigEntry("service-defaults", "api", fields),)))
+    await column.host.restart_workers()
+
+
 async def reported(column):
     return {result["Path"]: result["Rules"] for result in (await column.explain())["IneffectiveRules"]}
 
@@ -107,7 +113,8 @@ async def test_a_tcp_service_has_no_rules_for_requests(title, tmp_path, autojump
     async with running(Name, HTTP, tmp_path) as column:
         await column.apply([TCP])
         assert await reported(column) == {}
-        await column.apply([TCP, *rules(column, title)])
+        await column.apply(rules(column, title))
+        await store_unchecked(column, Protocol="tcp")
         assert not await BY_TITLE[title].probe(column)
         assert await reported(column) == {"name": [BY_TITLE[title].kind]}
 
@@ -125,9 +132,7 @@ async def test_a_stored_rule_for_requests_is_reported_only_under_tcp(
     fields, kind, protocol, tmp_path, autojump_clock, caplog
 ):
     async with running(Name, HTTP, tmp_path) as column:
-        stored = ConfigEntry("service-defaults", "api", {"Protocol": protocol, **fields})
-        await column.host.backend.apply(EntriesApply(written=(stored,)))
-        await column.host.update_workers()
+        await store_unchecked(column, Protocol=protocol, **fields)
         assert await reported(column) == ({"name": [kind]} if protocol == "tcp" else {})
         assert ("the rate limit has no effect" in caplog.text) == ((protocol, kind) == ("tcp", "rate limit"))
 
