@@ -1,7 +1,7 @@
 """The test whether a caller is on its callee's host, for the rules of shared networks (`mesh.model.neighbours`).
 
-The certificates decide if both identify their hosts (`mesh.ca.holders`). Those of 0.6.0, and of agents without their
-own certificates, do not. The connection's source address then decides.
+The certificates decide if both identify their hosts (`mesh.ca.holders`). One without a host's mark does not, as from
+an agent without its own certificate. The connection's source address then decides.
 """
 
 from typing import Final

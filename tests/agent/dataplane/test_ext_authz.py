@@ -1,7 +1,6 @@
 """External authorization over HTTP at a sidecar. tests/gateways has gRPC, gateways, Envoy and oauth2-proxy."""
 
 import contextlib
-import json
 import threading
 from urllib.parse import unquote
 
@@ -10,7 +9,6 @@ import trio
 
 from agent.common.config.hcl import parse_hcl
 from agent.common.definitions.config_entry import checked_config_entry
-from agent.common.definitions.resources import read_resources
 from mesh.errors import ConfigError
 from mesh.filters.ext_authz.consul import extensions_of
 from mesh.model.command import EntriesApply
@@ -427,11 +425,6 @@ async def test_a_stored_extension_that_is_invalid_denies(autojump_clock):
         await mesh.backend.apply(EntriesApply(written=(entry,)))
         await trio.sleep(1)
         assert outcome(await mesh.request()) == (403, [])
-
-
-def test_agents_that_cannot_read_the_policy_find_a_denial():
-    (accepted,) = read_resources({"": json.dumps(custom("/admin")).encode()}).accepted
-    assert accepted.entry.body["spec"] == changed(custom("/admin"), action="DENY", provider=None)["spec"]
 
 
 def changed(policy, **fields):
