@@ -24,17 +24,6 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
 PREVIOUS: Final = Release(name="0.9.0", level=13, formats=137)
 AGENT_LEVEL: Final = PREVIOUS.level + 1
 
-# To be deleted with their last uses.
-LEVEL_0_1: Final = 4
-LEVEL_0_2: Final = 6
-LEVEL_0_3: Final = 7
-LEVEL_0_4: Final = 8
-LEVEL_0_5: Final = 9
-LEVEL_0_6: Final = 10
-LEVEL_0_7: Final = 11
-LEVEL_0_8: Final = 12
-LEVEL_0_9: Final = 13
-
 
 class OlderAgents(msgspec.Struct, frozen=True, kw_only=True):
     """Agents of `PREVIOUS`: `count` of this datacenter, among them `name`, or some of another datacenter."""

@@ -254,10 +254,6 @@ class ProxySettings:
         _FLAG, True, "Calls [avoid instances](../how-to/load-balancing.md#default-ejection) that fail, hang or are "
         "slow", restricts=False,
     )
-    throttle_retries = Setting(
-        _FLAG, True, "Retries [stop while they do not help](../how-to/overload.md#retry-budgets)",
-        restricts=False,
-    )
     local_connect_timeout_ms = Setting(
         _COUNT, 5000, "The timeout for connecting to the application",
         restricts=False, proxies="sidecars",
@@ -355,10 +351,6 @@ class ProxySettings:
         _FLAG, None, "Every request [gets a trace header](../how-to/logs-and-traces.md#trace-ids-in-access-logs)",
         restricts=False, shown_default="`false`",
     )
-    otel_conventions = Setting(
-        _FLAG, True, "Spans have [standard attributes](../how-to/logs-and-traces.md#span-names-and-attributes)",
-        restricts=False,
-    )
     indirect_ports = Setting(
         _list("a list of port numbers", _PORT), (),
         "Ports exempt from `DialedDirectly`, because another service at the address has them",
@@ -411,29 +403,9 @@ class ProxySettings:
         _list("a list of hosts", _checked("a string", _is_text, str)), (), "Set by the agent: the label `mesh.egress`",
         restricts=True, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
-    workload_egress = Setting(
-        _FLAG, True, "Egress rules [apply to containers and units](../how-to/external-services.md)",
-        restricts=True, proxies="sidecars",
-    )
-    workload_external_routes = Setting(
-        _FLAG, True, "Routes and policies for [external hosts](../how-to/external-services.md) apply to containers "
-        "and units", restricts=False, proxies="sidecars",
-    )
     call_unhealthy_containers = Setting(
         _FLAG, True, "A container whose `HEALTHCHECK` fails gets calls while no other instance is healthy",
         restricts=False, proxies="sidecars",
-    )
-    keep_container_maintenance = Setting(
-        _FLAG, True, "A container stays in maintenance mode when it is restarted or replaced under the same name",
-        restricts=False, proxies="sidecars",
-    )
-    capture_open_ports = Setting(
-        _FLAG, True, "Calls to the [discovered address](../how-to/self-registration.md) of a unit with `-open-port` "
-        "go through the mesh", restricts=False, proxies="sidecars",
-    )
-    detect_undeclared_ports = Setting(
-        _FLAG, True, "Calls to a Compose neighbour's [undeclared ports](../how-to/compose.md#undeclared-ports) get "
-        "protocol detection and routes", restricts=False, proxies="sidecars",
     )
     move_dialed_calls = Setting(
         _FLAG, True, "A service's own retries and ejection [move calls](../how-to/retry-dialed-calls.md) that were "
@@ -552,14 +524,6 @@ class ProxySettings:
     ingress_nginx_defaults = Setting(
         _FLAG, True, "Ingresses [buffer and retry requests](../how-to/migrate-from-ingress-nginx.md#forwarding)",
         restricts=False, proxies="gateways",
-    )
-    strict_paths = Setting(
-        _FLAG, True, "Access rules hold for [every reading](transparency.md#ambiguous-paths) of a path",
-        restricts=True,
-    )
-    scale_workers = Setting(
-        _FLAG, True, "A quiet host runs [one worker](../how-to/sizing.md#number-of-workers)",
-        restricts=False,
     )
     # fmt: on
 

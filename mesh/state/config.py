@@ -6,12 +6,11 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from mesh.errors import Refused
-from mesh.model.config_entry import RESOURCE, ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS, RESOURCE, ConfigEntry
 from mesh.model.equality import strictly_equal
 from mesh.model.private_keys import HIDDEN_KEY, private_key_of, with_private_key, without_private_key
 from mesh.model.scopes import scopes_of
 from mesh.names import fold
-from mesh.state.migrations.defaults import for_previous_agents
 from mesh.state.migrations.resources import plain_entry
 from mesh.state.validation import PROXY_KINDS, require_config_entry, require_resource
 from mesh.state.watch import WatchKey, config_key, config_kind_key, config_scope_key
@@ -201,7 +200,7 @@ class ConfigTable:
         found = self._scope_lists.get(scope, ())
         if not found and scope in self._scopes:  # empty scopes are not cached, because a caller can name any
             rows = {key: self.rows[key] for key in self._scopes[scope]}
-            for_previous_agents(rows)
+            _leave_out_tcp(rows)
             found = self._scope_lists[scope] = tuple(rows[key] for key in sorted(rows))
         return found
 
@@ -249,6 +248,19 @@ class ConfigTable:
         end = start + (start < len(found) and _folded_name(found[start]) == name)
         row = self.rows.get(key)
         self._lists[kind] = (*found[:start], *(() if row is None else (row,)), *found[end:])
+
+
+def _leave_out_tcp(rows: dict[EntryKey, ConfigEntry]) -> None:
+    """Leave a mesh-wide `tcp` out of the entries that proxies get. No protocol means the same to them.
+
+    Agents of `PREVIOUS` would take it for every service's declaration, and stop following the routes that imply HTTP.
+    """
+    general = (rows[key] for key in (PROXY_DEFAULTS, CLUSTER_DEFAULTS) if key in rows)
+    configs = {entry.key: config for entry in general if isinstance(config := entry.body.get("Config"), dict)}
+    if str(next(filter(None, (config.get("protocol") for config in configs.values())), "")).lower() == "tcp":
+        for key, config in configs.items():
+            kept = {name: value for name, value in config.items() if name != "protocol"}
+            rows[key] = replace(rows[key], body={**rows[key].body, "Config": kept})
 
 
 def _folded_name(entry: ConfigEntry) -> str:

@@ -22,7 +22,7 @@ from mesh.state.agent_nodes import keep_agent_nodes
 from mesh.state.audit import Audit
 from mesh.state.bulk import BULK_COMMANDS, BulkApply, Install
 from mesh.state.kept_credentials import keep_credentials
-from mesh.state.migrations import migrate
+from mesh.state.migrations.steps import migrate
 from mesh.state.returning_access import limited, returning_access
 from mesh.state.store import Store
 from mesh.state.watch import AUDIT, EVERYTHING, WatchKey

@@ -72,8 +72,8 @@ from mesh.state.config import ROUTING_KINDS, ConfigTable, EntryKey
 from mesh.state.coordinates import CoordinateTable
 from mesh.state.intentions import IntentionTable
 from mesh.state.kv import KvTable
-from mesh.state.migrations import migrate
 from mesh.state.migrations.defaults import complete_defaults, migrate_defaults
+from mesh.state.migrations.steps import migrate
 from mesh.state.pairs import PairTable
 from mesh.state.peerings import PeeringTable
 from mesh.state.prepared_queries import PreparedQueryTable

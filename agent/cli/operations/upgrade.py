@@ -9,7 +9,7 @@ from typing import Any, cast
 import click
 import msgspec
 
-from agent.cli.common.client import Api, CallFailed, connect, given_setting
+from agent.cli.common.client import Api, connect, given_setting
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
 from agent.cli.common.output import print_json, printable
 from agent.cluster.gossip.servers import SERVER_ROLE, VERSION_TAG, is_too_old
@@ -33,7 +33,7 @@ def upgrade() -> None:
 @click.option(
     "-config-dir",
     type=click.Path(path_type=Path),
-    help="Find the agent by its configuration, and check only if it is a server that needs that. The packages use this.",
+    help="Find the agent by its configuration, and check only a server that needs it. The packages use this.",
 )
 @api_flags
 @format_flag
@@ -49,7 +49,7 @@ def check(*, accept: bool, config_dir: Path | None, output_format: str, **_: obj
     is_settled = config_dir is not None and _is_settled(config_dir, accept=accept)
     try:
         changes, is_accepted = (None, True) if is_settled else _check(accept=accept)
-    except CallFailed:
+    except SystemExit:
         if config_dir:
             click.echo(f"The check could not run. To upgrade without it: {_accept_command(config_dir)}", err=True)
         raise

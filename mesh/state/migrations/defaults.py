@@ -6,16 +6,14 @@ which neither entry has a protocol is not migrated yet.
 """
 
 from collections.abc import Mapping
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS, ConfigEntry
 from mesh.model.ownership import INITIAL_KEY, MIGRATED_KEY, owner_of, unedited_mark
+from mesh.state.migrations.tables import Tables
 from mesh.state.watch import WatchKey
-
-if TYPE_CHECKING:
-    from mesh.state.store import Store
 
 # These keys only selected old behaviour.
 _SWITCHES: Final = (
@@ -41,7 +39,7 @@ STORED_DEFAULTS: Final[Mapping[str, object]] = {
 }
 
 
-def migrate_defaults(store: "Store", index: int, changed: set[WatchKey]) -> None:
+def migrate_defaults(store: Tables, index: int, changed: set[WatchKey]) -> None:
     """Give a cluster the built-in defaults, but keep its protocol `tcp`. A secondary's replicas follow the primary."""
     if not store.cluster_id:  # a new cluster, whose first leader writes its defaults
         return
@@ -63,23 +61,13 @@ def migrate_defaults(store: "Store", index: int, changed: set[WatchKey]) -> None
         _store(store, _with_tcp(cluster) if keeps_tcp and not may_write_proxy else cluster, index, changed)
 
 
-def complete_defaults(store: "Store", index: int, changed: set[WatchKey]) -> None:
+def complete_defaults(store: Tables, index: int, changed: set[WatchKey]) -> None:
     """Add the built-in values to cluster-defaults after a write or a deletion, for the agents of `PREVIOUS`."""
     cluster, primarys = store.config.get(*CLUSTER_DEFAULTS), store.replicas.rows.get(CLUSTER_DEFAULTS)
     if store.replicas.state.is_enabled and not _protocol(primarys.entry if primarys else None):
         migrate_defaults(store, index, changed)  # the primary still runs PREVIOUS
     elif cluster is None or not cluster.is_replicated:
         _store(store, _completed(cluster), index, changed)
-
-
-def for_previous_agents(rows: dict[tuple[str, str], ConfigEntry]) -> None:
-    """Leave a mesh-wide `tcp` out of the entries that proxies get. No protocol means the same to them.
-
-    Agents of `PREVIOUS` would take it for every service's declaration, and stop following the routes that imply HTTP.
-    """
-    if (_protocol(rows.get(PROXY_DEFAULTS)) or _protocol(rows.get(CLUSTER_DEFAULTS))) == "tcp":
-        for entry in filter(None, map(rows.get, (CLUSTER_DEFAULTS, PROXY_DEFAULTS))):
-            rows[entry.key] = _with_config(entry, {key: x for key, x in _config(entry).items() if key != "protocol"})
 
 
 def _is_local(entry: ConfigEntry | None) -> bool:
@@ -110,7 +98,7 @@ def _completed(entry: ConfigEntry | None) -> ConfigEntry:
     return _with_config(entry or ConfigEntry(*CLUSTER_DEFAULTS), {**_config(entry), **STORED_DEFAULTS, **given})
 
 
-def _store(store: "Store", entry: ConfigEntry, index: int, changed: set[WatchKey]) -> None:
+def _store(store: Tables, entry: ConfigEntry, index: int, changed: set[WatchKey]) -> None:
     """Write an entry if it has changed. Defaults that nobody has edited still yield to those of a primary."""
     stored = store.config.get(*entry.key)
     if entry == stored:

@@ -7,15 +7,11 @@ would make such an agent find a difference, and write it again, each time that i
 """
 
 from collections.abc import Iterable, Iterator
-from typing import TYPE_CHECKING, Final
+from typing import Final
 
 from msgspec.structs import replace
 
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.state.watch import WatchKey
-
-if TYPE_CHECKING:
-    from mesh.state.store import Store
 
 _ROUTES: Final = ("HTTPRoute/", "GRPCRoute/", "TCPRoute/", "TLSRoute/")
 _WITH_OLD_FORMS: Final = (
@@ -25,15 +21,6 @@ _REAL_SPECS: Final = ("dry_run_spec", "full_spec", "provider_spec", "connections
 _OLD_KEYS: Final = (*_REAL_SPECS, "reviewed")
 _REAL_FILTER: Final = "requestFilter"  # in an item of a Telemetry's `accessLogging`
 _NOT_SERVICES: Final = ("Gateway", "ListenerSet", "ServiceEntry", "Hostname")
-
-
-def migrate_resources(store: "Store", index: int, changed: set[WatchKey]) -> None:
-    """Remove the stand-ins from the local resources. A secondary's replicas follow the primary."""
-    local = [row for row in store.config.of_kind(RESOURCE) if not row.is_replicated]
-    store.config.expect_changes(len(local))
-    for row in local:
-        if (migrated := for_previous_servers(plain_entry(row))).body != row.body:
-            store.config.rewrite(migrated, index, changed)
 
 
 def plain_entry(entry: ConfigEntry) -> ConfigEntry:

@@ -48,7 +48,7 @@ def protocols(store):
 
 
 def test_the_stored_defaults_are_the_built_in_ones():
-    assert {key for key in STORED_DEFAULTS if key in ALWAYS_ON or key not in SETTINGS} == ALWAYS_ON
+    assert {key for key in STORED_DEFAULTS if key not in SETTINGS} == ALWAYS_ON
     for key in STORED_DEFAULTS.keys() - ALWAYS_ON - {"protocol"}:
         assert STORED_DEFAULTS[key] == SETTINGS[key].default
 

@@ -1,0 +1,45 @@
+"""The steps of the replicated state, in order."""
+
+from collections.abc import Callable
+from typing import Final
+
+from mesh.model.config_entry import RESOURCE
+from mesh.model.formats import Level
+from mesh.state.migrations.defaults import migrate_defaults
+from mesh.state.migrations.resources import for_previous_servers, plain_entry
+from mesh.state.migrations.tables import Tables
+from mesh.state.watch import WatchKey
+
+
+def _attribute_intentions(store: Tables, index: int, changed: set[WatchKey]) -> None:
+    store.intentions.attribute_to_folders(index, changed)
+
+
+def _yield_to_primary(store: Tables, index: int, changed: set[WatchKey]) -> None:
+    keys = store.replicas.rows.keys() - store.replicas.pending
+    store.replicas.merge(keys, store.config, store.intentions, index, changed, yields=True)
+
+
+def migrate_resources(store: Tables, index: int, changed: set[WatchKey]) -> None:
+    """Remove the stand-ins from the local resources. A secondary's replicas follow the primary."""
+    local = [row for row in store.config.of_kind(RESOURCE) if not row.is_replicated]
+    store.config.expect_changes(len(local))
+    for row in local:
+        if (migrated := for_previous_servers(plain_entry(row))).body != row.body:
+            store.config.rewrite(migrated, index, changed)
+
+
+# Each step with the level that needs it.
+_STEPS: Final[tuple[tuple[int, Callable[[Tables, int, set[WatchKey]], None]], ...]] = (
+    (Level.LABEL_CALLERS, _attribute_intentions),
+    (Level.AUTOMATIC_INTENTIONS_YIELD, _yield_to_primary),
+    (Level.ONE_SET_OF_DEFAULTS, migrate_defaults),
+    (Level.ONE_SET_OF_DEFAULTS, migrate_resources),
+)
+
+
+def migrate(store: Tables, written_at: int, level: int, index: int, changed: set[WatchKey]) -> None:
+    """Bring rows that were written at the format level `written_at` to `level`."""
+    for step_level, step in _STEPS:
+        if written_at < step_level <= level:
+            step(store, index, changed)
