@@ -22,7 +22,7 @@ from mesh.model.pairs import Pair
 from mesh.model.ports import application_ports
 from mesh.model.workload_ports import listening_ports
 from mesh.names import fold
-from mesh.proxy_settings import ALWAYS_ON, switched_off
+from mesh.proxy_settings import ALWAYS_ON, ProxySettings, Setting, switched_off
 from mesh.proxyconfig.external import Egress, egress_of
 from mesh.proxyconfig.inbound import inbound_protocol
 from mesh.proxyconfig.peer_groups import may_have_rule
@@ -49,8 +49,8 @@ def _workloads(cluster: StoredCluster) -> list[Service]:
     return [sidecar for sidecar in cluster.sidecars if sidecar.proxy_settings.host_workload]
 
 
-def _to_keep(key: str) -> str:
-    return f"to keep today's behaviour, set Config.{key} = false in proxy-defaults"
+def _to_keep(setting: Setting[bool, bool]) -> str:
+    return f"to keep today's behaviour, set Config.{setting.key} = false in proxy-defaults"
 
 
 def _callers(cluster: StoredCluster, service: str) -> str:
@@ -201,7 +201,9 @@ def _has_request_policies(chain: Chain) -> bool:
 def dialed_calls(cluster: StoredCluster) -> Iterator[Change]:
     """Yield the services whose retries and ejection begin to move the calls that were sent to one instance."""
     dialed = [one for one in cluster.sidecars if DISCOVERED_KEY in one.meta or one.proxy_settings.container_interfaces]
-    for name, instances in by_service(dialed) if _without(cluster, "move_dialed_calls", cluster.sidecars) else ():
+    for name, instances in (
+        by_service(dialed) if _without(cluster, ProxySettings.move_dialed_calls.key, cluster.sidecars) else ()
+    ):
         if len(instances) > 1 and (chain := cluster.chain(name)) and (may_have_rule(chain) or has_routes(chain)):
             yield Change(
                 kind="moved",
@@ -209,28 +211,30 @@ def dialed_calls(cluster: StoredCluster) -> Iterator[Change]:
                 text=f"the retries and ejection of {_sources(cluster, name)} can move them to an instance with the "
                 "same tags and metadata, and routes no longer divert scrapes and health checks; "
                 + _callers(cluster, name),
-                fix=f"give different tags to instances that are not interchangeable; {_to_keep('move_dialed_calls')}",
+                fix="give different tags to instances that are not interchangeable; "
+                + _to_keep(ProxySettings.move_dialed_calls),
             )
 
 
 def unhealthy_instances(cluster: StoredCluster) -> Iterator[Change]:
     """Yield the services whose failing instances get other calls than before."""
-    if _without(cluster, "avoid_unhealthy_instances", cluster.proxies):
+    if _without(cluster, ProxySettings.avoid_unhealthy_instances.key, cluster.proxies):
         for name, instances in by_service(cluster.sidecars):
             if len(instances) > 1:
                 yield Change(
                     kind="moved",
                     subject=f"calls to {name}",
                     text=f"avoid an instance while it fails, hangs or is slow; {_callers(cluster, name)}",
-                    fix=_to_keep("avoid_unhealthy_instances"),
+                    fix=_to_keep(ProxySettings.avoid_unhealthy_instances),
                 )
     containers = [sidecar for sidecar in _workloads(cluster) if sidecar.proxy and sidecar.proxy.network_namespace]
-    for name, _ in by_service(_without(cluster, "call_unhealthy_containers", containers)):
+    for name, _ in by_service(_without(cluster, ProxySettings.call_unhealthy_containers.key, containers)):
         yield Change(
             kind="unknown",
             subject=f"calls to {name}",
             text="if its containers have a HEALTHCHECK, one that fails it gets calls while no other is healthy",
-            fix=f"if the check states a role, such as a database's primary: {_to_keep('call_unhealthy_containers')}",
+            fix="if the check states a role, such as a database's primary: "
+            + _to_keep(ProxySettings.call_unhealthy_containers),
         )
     checks = {check.check_id for row in cluster.nodes for check in row.checks}
     for sidecar in _without(cluster, "keep_container_maintenance", containers):
@@ -256,28 +260,30 @@ def retry_budgets(cluster: StoredCluster) -> Iterator[Change]:
 
 def gateway_behaviour(cluster: StoredCluster) -> Iterator[Change]:
     """Yield the gateways whose errors and Ingresses change."""
-    for name, _ in by_service(_without(cluster, "hide_error_details", cluster.gateways)):
+    for name, _ in by_service(_without(cluster, ProxySettings.hide_error_details.key, cluster.gateways)):
         text = "its own error responses show only their status"
-        yield Change(kind="rule", subject=f"gateway {name}", text=text, fix=_to_keep("hide_error_details"))
+        yield Change(kind="rule", subject=f"gateway {name}", text=text, fix=_to_keep(ProxySettings.hide_error_details))
     for document in cluster.config.documents.values():
-        if document.kind == "Ingress" and _without(cluster, "ingress_nginx_defaults", cluster.gateways):
+        if document.kind == "Ingress" and _without(cluster, ProxySettings.ingress_nginx_defaults.key, cluster.gateways):
             text = "its requests are buffered and retried, as by ingress-nginx"
-            yield Change(kind="rule", subject=str(document.origin), text=text, fix=_to_keep("ingress_nginx_defaults"))
+            yield Change(
+                kind="rule", subject=str(document.origin), text=text, fix=_to_keep(ProxySettings.ingress_nginx_defaults)
+            )
 
 
 def mesh_wide_tcp(cluster: StoredCluster) -> Iterator[Change]:
     """Yield the ports at which an operator's mesh-wide `tcp` begins to yield to a rule or to the port's name."""
-    if str(cluster.mesh_wide.get("protocol")).lower() != "tcp":
+    if str(cluster.mesh_wide.get(ProxySettings.protocol.key)).lower() != "tcp":
         return
     for sidecar in cluster.sidecars:
         assert sidecar.proxy is not None
         name = service_of(sidecar)
         service = cluster.config.service(name)
         was_implied = service.is_protocol_implied and service.entry("service-defaults") is not None
-        if sidecar.proxy.config.get("protocol") or service.defaults.protocol or was_implied:
+        if sidecar.proxy.config.get(ProxySettings.protocol.key) or service.defaults.protocol or was_implied:
             continue
         proxy = with_defaults(sidecar.proxy, cluster.config)
-        as_declared = replace(proxy, config={**proxy.config, "protocol": "tcp"})
+        as_declared = replace(proxy, config={**proxy.config, ProxySettings.protocol.key: "tcp"})
         workload = cluster.config.workload(name, labels_of(name, sidecar.meta, sidecar.tags))
         for port in application_ports(proxy, proxy.local_service_port):
             before, after = (inbound_protocol(cluster.config, workload, one, port) for one in (as_declared, proxy))

@@ -450,6 +450,9 @@ NEVER_MATCHES = _ACCESS.kind("never-matches", "A name, path, host, method or por
 NO_REQUEST_AUTHENTICATION = _ACCESS.kind(
     "no-request-authentication", "A policy tests claims that nothing verifies.", "warning"
 )
+PROTOCOL_ASSUMED = _ACCESS.kind(
+    "protocol-assumed", "A selected service declares no protocol, so its sidecar assumes `http`.", "warning"
+)
 JWT_SKIPPED = _ACCESS.kind("jwt-skipped", "A port skips JWT verification only because of its name.", "warning")
 NO_RULES = _ACCESS.kind("no-rules", "A `DENY` policy has no rules.", "warning")
 NEEDS_HTTP = _ACCESS.kind("needs-http", "HTTP conditions or JWT rules fail closed on a `tcp` service.", "failure")

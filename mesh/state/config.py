@@ -11,6 +11,7 @@ from mesh.model.equality import strictly_equal
 from mesh.model.private_keys import HIDDEN_KEY, private_key_of, with_private_key, without_private_key
 from mesh.model.scopes import scopes_of
 from mesh.names import fold
+from mesh.proxy_settings import ProxySettings
 from mesh.state.migrations.resources import plain_entry
 from mesh.state.validation import PROXY_KINDS, require_config_entry, require_resource
 from mesh.state.watch import WatchKey, config_key, config_kind_key, config_scope_key
@@ -19,6 +20,7 @@ EntryKey = tuple[str, str]  # kind, case-folded name
 
 # The kinds that route calls to a service, even one without instances.
 ROUTING_KINDS = ("service-resolver", "service-router", "service-splitter", "service-traffic")
+_PROTOCOL = ProxySettings.protocol.key
 _LIST_EDITS_MAX = 16  # for more changes in one write, sorting a cached list again is cheaper than editing it
 
 
@@ -257,9 +259,9 @@ def _leave_out_tcp(rows: dict[EntryKey, ConfigEntry]) -> None:
     """
     general = (rows[key] for key in (PROXY_DEFAULTS, CLUSTER_DEFAULTS) if key in rows)
     configs = {entry.key: config for entry in general if isinstance(config := entry.body.get("Config"), dict)}
-    if str(next(filter(None, (config.get("protocol") for config in configs.values())), "")).lower() == "tcp":
+    if str(next(filter(None, (config.get(_PROTOCOL) for config in configs.values())), "")).lower() == "tcp":
         for key, config in configs.items():
-            kept = {name: value for name, value in config.items() if name != "protocol"}
+            kept = {name: value for name, value in config.items() if name != _PROTOCOL}
             rows[key] = replace(rows[key], body={**rows[key].body, "Config": kept})
 
 

@@ -31,15 +31,17 @@ FALLBACK = Path(error_texts.__file__)
 READERS = {
     "agent/cli/diagnosis/chat_services.py",  # the log of Apprise
     "agent/common/parsing/json_faults.py",  # the messages of Python's JSON parser
-    "mesh/gateways/reports.py",  # the checks of gateways before 0.7.0
-    "mesh/proxy/sidecar_errors.py",  # the responses of Envoy, and of sidecars before 0.7.0
+    "agent/migrations/data_dir.py",  # this and the next two read old stored data
+    "agent/migrations/root/units.py",
+    "mesh/state/migrations/resources.py",
+    "mesh/proxy/sidecar_errors.py",  # the responses of Envoy, and of a peer's sidecars
 }
 
 # The expressions that hold a message, by the names that the sources use for them.
 MESSAGE = re.compile(
     r"(str\((error|refusal|failure)\)|(error|failure)\.(body|text|problem|part|args\b.*)|response\.(text|body)"
     r"|.*(\[|\.get\()'(Output|What|Message)'[^.]*"
-    r"|(\w+\.)*(reason|problem|why|message|stderr|note|warning|rejection|denial|output|advice|mend|fix|\w+_error))"
+    r"|(\w+\.)*(reason|problem|why|message|stderr|note|warning|rejection|denial|output|advice|fix|\w+_error))"
     r"(\.(lower|strip)\(\))*"
 )
 WORDS = re.compile(r"[A-Za-z]{2} [a-z]{2}")
@@ -79,7 +81,6 @@ EXCEPTIONS = {
     "MARK not in read_text(override)",
     "MARK in former",
     "line.rstrip().endswith(MARK)",
-    "_OF_0_5 in _read(drop_in_path(unit))",
     "output.endswith(_ENDINGS)",
     "output.startswith(IN_MAINTENANCE)",
     # A whole note, which the same process has set from the same constant
@@ -208,7 +209,7 @@ def test_the_patterns_for_consuls_texts_never_change():
 
 
 def test_a_text_is_parsed_only_if_no_code_or_cause_came_with_it(sources):
-    parsers = {"code_of_text", "source_of_text", "report_in", "problems_in", "certificates_in", "awaiting_certificates"}
+    parsers = {"code_of_text", "source_of_text"}
 
     def is_unguarded(call):
         name = getattr(call.func, "id", "") or getattr(call.func, "attr", "")
@@ -216,16 +217,14 @@ def test_a_text_is_parsed_only_if_no_code_or_cause_came_with_it(sources):
 
     found = set()
     for path, tree in sources.items():
-        if path in READERS or not re.search("error_texts|sidecar_errors|reports", (ROOT / path).read_text()):
+        if path in READERS or not re.search("error_texts|sidecar_errors", (ROOT / path).read_text()):
             continue
         nodes = list(ast.walk(tree))
         fallbacks = {one.values[-1] for one in nodes if isinstance(one, ast.BoolOp) and isinstance(one.op, ast.Or)}
         found |= {path for one in nodes if isinstance(one, ast.Call) and one not in fallbacks and is_unguarded(one)}
     assert found == {
-        "agent/common/definitions/resources.py",  # notes that are stored without `Document.ignored`
         "agent/integrations/migrate/target/__init__.py",  # Consul
         "agent/interfaces/api/operations/keyring.py",  # Serf's key responses
-        "mesh/gateways/acme/challenges.py",  # is given an output only if the check has no report
     }
 
 

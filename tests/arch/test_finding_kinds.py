@@ -11,7 +11,6 @@ from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind, index_by_code
 from mesh.findings.kinds import KINDS
 from mesh.findings.reference import reference
-from tests.support.agents.finding_codes import CODES_OF_0_8
 
 ROOT = Path(__file__).parents[2]
 CHECKS = "agent/interfaces/analysis/checks"
@@ -63,7 +62,7 @@ def test_findings_without_a_kind_are_found(expression, is_found):
 def test_only_the_findings_of_other_processes_have_a_code_as_a_string(sources):
     users = {path for path, text in sources.items() if "received_finding(" in text}
     receivers = (f"{CHECKS}/{name}.py" for name in ("finding", "cluster", "kubernetes"))
-    assert users == {*receivers, "agent/interfaces/analysis/released.py"}
+    assert users == set(receivers)
 
 
 def test_kinds_are_declared_in_one_module(sources):
@@ -95,10 +94,6 @@ def test_every_kind_is_used(sources):
     used = {name for text in sources.values() for name in re.findall(r"\bkinds\.([A-Z_]+)\b(?!\.)", text)}
     used |= {name for text in sources.values() for name in re.findall(r"return kinds\.([A-Z_]+)\.code,", text)}
     assert [code for code in KINDS if code.upper().replace("-", "_") not in used] == []
-
-
-def test_no_released_code_has_disappeared():
-    assert CODES_OF_0_8 - KINDS.keys() == set()
 
 
 def test_no_code_is_the_name_of_a_check():

@@ -15,6 +15,8 @@ WORDS = {"protocol", "owner", "http2", "compression"}
 # The files in which the same string names something else.
 HOMONYMS = {
     "mesh/proxy_settings.py": "the declarations",
+    "agent/migrations/": "a released step keeps the keys that it was written for",
+    "mesh/state/migrations/": "likewise",
     "mesh/envoy/": "Envoy's own fields",
     "agent/common/config/": "the agent's bind address",
     "agent/cli/service_mesh/envoy.py": "Consul's flag -bind-address",

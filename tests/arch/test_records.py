@@ -1,4 +1,4 @@
-"""A new record can gain fields: it is a frozen, keyword-only Struct. Only those of 0.4.0 may be anything else."""
+"""A new record can gain fields: it is a frozen, keyword-only Struct. Only those that the previous release had may differ."""
 
 import ast
 import re
@@ -8,7 +8,7 @@ from pathlib import Path
 import pytest
 
 from tests.support.host.needs import needs_history
-from tests.tools.record_release import ROOT, checkout
+from tests.tools.record_release import RELEASES, ROOT, checkout
 
 _TUPLES = {"NamedTuple", "namedtuple"}
 _CLASS = re.compile(r"^ *class (\w+)\((.*?)\):", re.MULTILINE | re.DOTALL)
@@ -60,8 +60,7 @@ def _sources(root: Path) -> dict[str, str]:
 @pytest.mark.slow
 @needs_history
 def test_every_new_record_is_a_frozen_keyword_only_struct():
-    released, current = _sources(checkout("2151a103")), _sources(ROOT)
-    released["agent/system/net/tls_stream.py"] = released["agent/common/rpc/tls_stream.py"]  # moved
+    released, current = _sources(checkout(RELEASES[-1])), _sources(ROOT)
     structs = _structs(current.values())
     new = [
         f"{path}: {name}"

@@ -7,6 +7,13 @@ import pytest
 from tests.tools.record_release import RELEASED, RELEASES
 from tests.tools.released_interfaces import interfaces
 
+# These reported older agents, or rules that waited for a default. The changelog lists them. Empty this at each release.
+REMOVED_FINDINGS = """
+datacenter-older default-deny-not-inherited default-deny-older-server detection-off egress-ignored ejection-off
+ingress-after-upgrade no-detection older-agent older-caller origination-bypassed redirection-bypassed
+revoked-certificate-in-use rule-waiting stored-identity updates-not-checked upgrade-not-checked workload-after-upgrade
+"""
+
 
 @pytest.fixture(scope="module")
 def current() -> set[str]:
@@ -18,4 +25,4 @@ def test_every_command_flag_route_and_field_of_the_previous_release_is_there(cur
     recorded = RELEASED / RELEASES[-1] / "interfaces.xz"
     released = set(lzma.decompress(recorded.read_bytes()).decode().splitlines())
     assert len(released) > 10_000
-    assert sorted(released - current) == []
+    assert sorted(released - current) == [f"finding {code}" for code in REMOVED_FINDINGS.split()]

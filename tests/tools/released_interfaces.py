@@ -11,7 +11,7 @@ from agent.cli.registry import COMMANDS
 from agent.common.config.keys import KEYS
 from agent.interfaces.api.openapi import OpenApi
 from mesh.findings.kinds import KINDS as FINDING_KINDS
-from mesh.proxy_settings import SETTINGS, UPSTREAM_SETTINGS
+from mesh.proxy_settings import ALWAYS_ON, SETTINGS, UPSTREAM_SETTINGS
 from mesh.resources import kinds
 from mesh.resources.schema import ByName, Fields, Many, Unsupported, WithNote
 from tests.support.state.declared_routes import ROUTES
@@ -77,7 +77,7 @@ def _resource_fields(schema: object, path: str) -> Iterator[str]:
 def interfaces() -> Iterator[str]:
     yield from _command(cli, "mesh")
     yield from (f"agent configuration {key}" for key in KEYS)
-    yield from (f"proxy Config {key}" for key in SETTINGS)
+    yield from (f"proxy Config {key}" for key in (*SETTINGS, *ALWAYS_ON))
     yield from (f"upstream Config {key}" for key in UPSTREAM_SETTINGS)
     yield from (f"finding {code}" for code in FINDING_KINDS)
     yield from _routes()

@@ -49,6 +49,7 @@ GROUPS = {
         "no-workload",
         "not-exported",
         "outdated-resource",
+        "protocol-assumed",
         "shared-name",
         "uncovered-port",
         "unknown-principal",

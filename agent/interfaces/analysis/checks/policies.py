@@ -403,11 +403,17 @@ def _without_intention(
 
 
 def _check_protocols(own: WorkloadPolicies, selected: Sequence[Workload], workloads: Workloads) -> Iterator[_Problem]:
-    """Find the selected services on which a resource cannot inspect requests."""
+    """Find the selected services on which a resource cannot inspect requests, or does so only by assumption."""
     alone = EffectiveConfig(policies=own)
     by_port = {one.port: one for one in selected}  # the resource compiles alike for all that share a port
     ports = {port for port, one in by_port.items() if alone.workload(one.service, one.labels).inspects_requests(port)}
     inspected = [one for one in selected if one.port in ports]
+    if assumed := {one.service for one in inspected if not one.protocol}:
+        text = f"no protocol is declared for {list_names(assumed)}: sidecars assume http and reject other traffic"
+        yield kinds.PROTOCOL_ASSUMED, text, "set Protocol in the service-defaults of each service"
+    if own.authentications and (detecting := {one.name for one in inspected if one.protocol == AUTO}):
+        text = f"the protocol of {list_names(detecting)} is auto, so connections that are not HTTP are denied"
+        yield kinds.PROTOCOL_ASSUMED, text, "set Protocol in the service-defaults of each service"
     opaque = [one for one in inspected if one.protocol and not may_carry_http(one.protocol)]
     if own.authentications:
         by_name = {one.name for one in opaque if one.is_tcp_by_name}
