@@ -1,4 +1,4 @@
-"""A new record can gain fields: it is a frozen, keyword-only Struct. Only those that the previous release had may differ."""
+"""A new record can gain fields: it is a frozen, keyword-only Struct. Only released ones may be anything else."""
 
 import ast
 import re

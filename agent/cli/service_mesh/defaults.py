@@ -50,6 +50,7 @@ def defaults(*, update: bool, output_format: str, **_: object) -> None:
         click.echo("\n`mesh defaults -update` would make these changes:\n")
         document = json.dumps(_without_migrated_protocol(migrated), indent=2).encode()
         print_changes(api, read_resources({migrated["Kind"]: document}), (), "pretty")
+        click.echo("\nRules that need HTTP then begin to apply. `mesh analyze` reports them as having no effect today.")
 
 
 def _has_migrated_protocol(entry: dict[str, Any]) -> bool:

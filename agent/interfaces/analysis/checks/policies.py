@@ -44,6 +44,7 @@ from mesh.findings.objects import entry_ref, intentions_ref
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention
 from mesh.model.permission import PORT
+from mesh.model.ports import AUTO
 from mesh.model.query import ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions
 from mesh.names import fold, qualified_name, split_qualified_name
 from mesh.resources.document import UNREADABLE, Document, document_of, once_per_version
