@@ -18,8 +18,7 @@ class Installation:
         kubectl("create", "namespace", self.name)
 
     def rendered(self, *values, chart=CHART):
-        flags = (f"--set-string={one}" if one.startswith("defaultsVersion") else f"--set={one}" for one in values)
-        text = run("helm", "template", chart, self.flag, *flags)
+        text = run("helm", "template", chart, self.flag, *(f"--set={one}" for one in values))
         return {(one["kind"], one["metadata"]["name"]): one for one in yaml.safe_load_all(text) if one}
 
     def hook(self, *values, replicas=1):

@@ -97,14 +97,14 @@ def test_a_token_follows_its_pod_and_the_services_that_select_it(plane, node):
     create_service("enroll", "api", {"app": "api"})
     uid = create_pod("enroll", "api-1", {"app": "api"})
     # An enrollment reads its pod from the API server, but the Services from a cache.
-    node.assignment(lambda pods: "api-1" in pods and pods["api-1"].workload.services[0].name == "api_enroll")
+    node.assignment(lambda pods: "api-1" in pods and pods["api-1"].workload.services[-1].name == "api_enroll")
     enrollment = node.enrollment("enroll", "api-1", uid)
-    assert [one.name for one in enrollment.workload.services] == ["api_enroll"]
+    assert [one.name for one in enrollment.workload.services] == ["web_enroll", "api_enroll"]
     assert writable(plane, enrollment.token, *names) == ["api_enroll", "api_enroll-sidecar-proxy", "/ns/enroll/sa/web"]
 
     with ThreadPoolExecutor() as pool:
         waiting = pool.submit(
-            node.assignment, lambda pods: "api-1" in pods and len(pods["api-1"].workload.services) == 2
+            node.assignment, lambda pods: "api-1" in pods and len(pods["api-1"].workload.services) == 3
         )
         create_service("enroll", "admin", {"app": "api"})
         assert [one.token for one in waiting.result().enrollments if one.workload.uid == uid] == [enrollment.token]
@@ -143,6 +143,7 @@ def test_a_label_that_was_just_set_counts(node):
 
 def test_a_sidecar_gets_only_its_own_pod(controller):
     uid = create_pod("enroll-plain", "own", containers=("app", "mesh-sidecar"))
+    api("PATCH", "/namespaces/enroll-plain/pods/own/status", {"status": {"podIP": "10.244.9.9"}})  # its token's limit
     other = create_pod("enroll-plain", "other", containers=("app", "mesh-sidecar"))
     sidecar = Caller(controller, pod_token("enroll-plain", "own"))
     assert sidecar.assignment().enrollments == (sidecar.enrollment("enroll-plain", "own", uid),)

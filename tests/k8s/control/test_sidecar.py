@@ -67,8 +67,7 @@ class Sidecar:
         wait_until(condition, why=self.log.read_text)
 
 
-def set_readiness(status):
-    address = "10.244.9.9"
+def set_status(address, status):
     conditions = [{"type": "Ready", "status": status}]
     patch = {"status": {"phase": "Running", "podIP": address, "podIPs": [{"ip": address}], "conditions": conditions}}
     kubectl("patch", "pod", POD, "-n", NAMESPACE, "--subresource=status", "--type=merge", "-p", json.dumps(patch))
@@ -88,6 +87,7 @@ def sidecar(plane, tmp_path_factory):
 
 
 def test_a_sidecar_follows_its_pod_and_restarts_without_the_controller(sidecar):
+    set_status(sidecar.address, "False")  # the pod's token is limited to this address
     sidecar.token_file.write_text("expired")
     with sidecar.running() as process:
         sidecar.until(lambda: "401" in sidecar.log.read_text())
@@ -95,7 +95,7 @@ def test_a_sidecar_follows_its_pod_and_restarts_without_the_controller(sidecar):
         sidecar.token_file.write_text(pod_token(NAMESPACE, POD))  # as when kubelet rotates it
         sidecar.until(lambda: sidecar.probe() == "ok\n")
         assert eventually(lambda: sidecar.health("api")) == [False]  # the probe does not wait for the catalog
-        set_readiness("True")
+        set_status(sidecar.address, "True")
         sidecar.until(lambda: sidecar.health("api") == [True])
 
         assert sidecar.api(f"/v1/agent/connect/ca/leaf/api_{NAMESPACE}").status_code == 403

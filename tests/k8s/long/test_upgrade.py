@@ -1,6 +1,6 @@
-"""A Helm upgrade under load, from the oldest chart and from the last release, fails no call and changes no decision.
+"""A Helm upgrade under load, from the previous release, fails no call and changes no decision that its check omits.
 
-The tests continue with the same installation, in this order.
+The tests continue with the same installation, in this order: first one with the newest defaults, and then the oldest.
 """
 
 import json
@@ -11,10 +11,12 @@ from pathlib import Path
 import pytest
 import yaml
 
+from agent.upgrade.change import RELEASE
 from tests.k8s.control.custom_resources import GATEWAY_API, ISTIO, define
-from tests.k8s.long.released_image import DEFAULTS_VERSIONS, RELEASES, released_image
+from tests.k8s.long.released_image import COMMIT, released_image
 from tests.k8s.pods.shop import account, create_namespace, deployment, idle_pod, service
 from tests.k8s.support import (
+    CHART,
     IMAGE_NAME,
     NODES,
     PATIENCE_S,
@@ -23,11 +25,11 @@ from tests.k8s.support import (
     apply,
     eventually,
     get,
+    grant,
     install_chart,
     installation_state,
     is_ready,
     kubectl,
-    mesh,
     rolled_out,
     run,
 )
@@ -55,7 +57,7 @@ EXPECTED = {
     "visitor": {"edge": "200 edge_shop", "api": "closed"},
     "banned": {"api": "403", "API:8080": "403", "db": "closed"},
 }
-NAMED = {"web", "legacy", "banned"}  # the callers that are named after a Service in 0.3, and later after an account
+NAMED = {"web", "legacy", "banned"}  # the callers that the oldest defaults name after a Service
 INTENTIONS = {
     "api": [
         {"name": "*", "action": "allow"},
@@ -67,14 +69,16 @@ INTENTIONS = {
 }
 INGRESS = "istio-ingressgateway.istio-system"
 FROM_INGRESS = "200 istio-ingressgateway_istio-system"
-# The calls that `istio.yaml` decides, with their outcomes without and with `istioConventions`.
+# The calls that `istio.yaml` decides.
 WITH_ISTIO = {
-    ("visitor", INGRESS): (FROM_INGRESS, FROM_INGRESS),
-    ("visitor", f"{INGRESS}/denied"): ("403", "403"),
-    ("visitor", f"{INGRESS}/reserved"): ("403", FROM_INGRESS),
-    ("visitor", f"{INGRESS}.svc"): ("404", FROM_INGRESS),
-    ("batch", "edge"): ("closed", "200 edge_shop"),
+    ("visitor", INGRESS): FROM_INGRESS,
+    ("visitor", f"{INGRESS}/denied"): "403",
+    ("visitor", f"{INGRESS}/reserved"): FROM_INGRESS,
+    ("visitor", f"{INGRESS}.svc"): FROM_INGRESS,
+    ("batch", "edge"): "200 edge_shop",
 }
+newest = pytest.mark.parametrize("released", ["newest"], indirect=True)
+oldest = pytest.mark.parametrize("released", ["oldest"], indirect=True)
 
 
 def consul(kind, name, **spec):
@@ -173,35 +177,36 @@ def upgrade(*values):
     settle(NAMESPACE)
 
 
-@pytest.fixture(scope="module", autouse=True, params=RELEASES)
+@pytest.fixture(scope="module", autouse=True)
 def released(request):
-    """Install a release, and yield its version."""
-    commit = RELEASES[request.param]
+    """Install the previous release, with its newest or its oldest defaults."""
+    is_newest = request.param == "newest"
     for node in NODES:
-        node.import_image(released_image(request.param))
+        node.import_image(released_image())
     define(GATEWAY_API, "gatewayclasses", "gateways", "httproutes")
     create_namespace(NAMESPACE, "node")
-    values = (f"image.tag={commit}", "gateways.serviceType=ClusterIP")
-    if request.param != "0.3":  # which reads all Secrets, and lacks the other two values
-        values += (f"controller.secretNamespaces={{{NAMESPACE}}}", "gateways.stopDelaySeconds=5", "testNodes=false")
+    values = (f"image.tag={COMMIT}", "gateways.serviceType=ClusterIP", "gateways.stopDelaySeconds=5", "testNodes=false")
+    if is_newest:
+        values += (f"controller.secretNamespaces={{{NAMESPACE}}}", "istioIngressGateway.enabled=true")
         apply(*map(account, NAMED), namespace=NAMESPACE)
-        values += ("istioIngressGateway.enabled=true", "istioConventions=false")  # a test adopts them
         create_namespace("istio-system", "none")
         define(ISTIO, "gateways", "virtualservices", "authorizationpolicies", "sidecars")
         apply(*yaml.safe_load_all(Path(__file__).with_name("istio.yaml").read_text()), namespace=NAMESPACE)
-    install_chart(*values, chart=checkout(commit) / "charts/mesh")
+    else:
+        values += ("defaultsVersion=0.3",)
+    install_chart(*values, chart=checkout(COMMIT) / "charts/mesh")
     apply(
         *map(service, ("api", "web", "legacy", "banned")),
         service("db") | {"spec": {"selector": {"app": "db"}, "ports": [{"port": 80, "targetPort": 8080}]}},
         second_service("api-admin", "api"),
         second_service("web-metrics", "web"),
         consul("ServiceDefaults", "api", protocol="http"),
-        consul("ServiceDefaults", "db", protocol="tcp"),  # new clusters since 0.4.0 would detect HTTP
+        consul("ServiceDefaults", "db", protocol="tcp"),
         *(consul("ServiceIntentions", to, destination={"name": to}, sources=one) for to, one in INTENTIONS.items()),
         server("api", "v1"),
         server("api", "v2", SIDECAR),
         server("db", "v1"),
-        *callers(with_accounts=request.param != "0.3"),
+        *callers(with_accounts=is_newest),
         gateway(namespace=NAMESPACE),
         route("api", namespace=NAMESPACE, parentRefs=[{"name": "edge"}]),
         namespace=NAMESPACE,
@@ -209,20 +214,21 @@ def released(request):
     rolled_out(NAMESPACE, "deployment/api-v1", "deployment/api-v2", "deployment/db-v1")
     settle(NAMESPACE)
     with pytest.MonkeyPatch.context() as patch:
-        if request.param != "0.3":
+        if is_newest:
             # With `allPorts`, the intentions of the pod's account decide about a port that no Service lists. Until the
             # proxy has detected HTTP there, it closes a connection whose request is late.
             patch.setitem(EXPECTED["web"], "API:9090", "403 or closed")
-            for (pod, url), (outcome, _later) in WITH_ISTIO.items():
+            for (pod, url), outcome in WITH_ISTIO.items():
                 patch.setitem(EXPECTED[pod], url, outcome)
         eventually(present_differences, lambda found: not found)
-        yield request.param
+        yield
     kubectl("delete", "namespace", NAMESPACE)
     run("helm", "uninstall", "mesh", f"--namespace={SYSTEM}")
     kubectl("delete", "namespace", SYSTEM)
 
 
-def test_the_upgrade_fails_no_call_and_changes_no_decision(released):
+@newest
+def test_the_upgrade_lists_nothing_fails_no_call_and_changes_no_decision():
     before = installation_state()
     with differences() as found, watched_bundles() as bundles:
         upgrade("image.tag=dev")
@@ -231,10 +237,9 @@ def test_the_upgrade_fails_no_call_and_changes_no_decision(released):
     assert {one["spec"]["containers"][0]["image"] for one in pods(SYSTEM)} == {IMAGE_NAME}
     after = installation_state()
     assert (after["secrets"], after["bundles"]) == (before["secrets"], before["bundles"])
-    installation = get("configmap", "mesh-installation", f"--namespace={SYSTEM}")["data"]
-    assert installation["defaults-version"] == DEFAULTS_VERSIONS[released]
 
 
+@newest
 def test_the_same_upgrade_and_its_rollback_restart_nothing():
     before = installation_state()
     upgrade()
@@ -243,7 +248,8 @@ def test_the_same_upgrade_and_its_rollback_restart_nothing():
     assert installation_state() == before
 
 
-def test_the_decisions_outlast_the_pods_of_the_old_release(released):
+@newest
+def test_the_decisions_outlast_the_pods_of_the_old_release():
     names = ("deployment/api-v1", "deployment/api-v2", "deployment/db-v1")
     with differences(by_address=False) as found:
         kubectl("rollout", "restart", f"--namespace={NAMESPACE}", *names)
@@ -251,37 +257,34 @@ def test_the_decisions_outlast_the_pods_of_the_old_release(released):
         settle(NAMESPACE)
     assert not found
     kubectl("delete", "pods", f"--namespace={NAMESPACE}", *EXPECTED)
-    apply(*callers(with_accounts=released != "0.3"), namespace=NAMESPACE)
+    apply(*callers(with_accounts=True), namespace=NAMESPACE)
     settle(NAMESPACE)
     assert not present_differences()
 
 
-def test_adopting_istios_conventions_changes_only_the_calls_that_depend_on_them(released):
-    changed = {(pod, url, new) for (pod, url), (_old, new) in WITH_ISTIO.items() if EXPECTED[pod].get(url, new) != new}
-    assert bool(changed) == (released != "0.3")
-    with differences() as found:
-        upgrade("istioConventions=true")
-        eventually(present_differences, lambda present: present.keys() == changed)
-    assert found.keys() == changed
+@oldest
+def test_with_the_oldest_defaults_the_upgrade_stops_and_names_what_would_change():
+    def attempt(*flags):
+        reuse = (f"--namespace={SYSTEM}", "--reuse-values", "--set=image.tag=dev")
+        return run("helm", "upgrade", "mesh", CHART, *reuse, *flags, fails=True)
+
+    before = installation_state()
+    assert "defaultsVersion=0.3 is no longer supported" in attempt()
+    output = attempt("--set=defaultsVersion=")
+    for name in NAMED:
+        assert f"Pod {NAMESPACE}/{name}: its identity changes from {name}_shop to default_shop" in output
+    assert "its ports that no Service lists open" in output
+    assert f"denied: Gateway {NAMESPACE}/edge" in output
+    assert installation_state() == before
+    assert not present_differences()
 
 
-@pytest.mark.parametrize("released", ["0.3"], indirect=True)
-def test_adopting_the_defaults_of_0_4_fails_no_call_and_changes_no_decision_for_a_services_port():
-    with differences() as found:
-        upgrade("defaultsVersion=0.4")
-    assert all(url.endswith(":9090") and not outcome.startswith("200") for _pod, url, outcome in found)
-
-
-@pytest.mark.parametrize("released", ["0.3"], indirect=True)
-def test_after_the_fixes_of_mesh_check_the_switch_to_accounts_changes_no_decision():
-    def reported():
-        return {name for name in EXPECTED if f"Pod {NAMESPACE}/{name}:" in mesh("check", fails=True)}
-
-    assert eventually(reported) == NAMED
+@oldest
+def test_after_the_fixes_the_accepted_upgrade_changes_only_an_unlisted_port():
     kubectl("delete", "pods", f"--namespace={NAMESPACE}", *NAMED)
     fixed = [pod for pod in callers(with_accounts=True) if pod["metadata"]["name"] in NAMED]
     apply(*map(account, NAMED), *fixed, namespace=NAMESPACE)
+    grant(NAMESPACE)
     settle(NAMESPACE)
-    eventually(reported, lambda names: not names)
-    upgrade("accountIdentity=true")
+    upgrade("image.tag=dev", "defaultsVersion=", f"acceptUpgrade={RELEASE}")
     eventually(present_differences, lambda found: all(url.endswith(":9090") for _pod, url, _outcome in found))

@@ -19,7 +19,6 @@ FIRST_SERVER = {
     "encrypt": "pUqJrVyVRj5jsiYEkM/tFQ==",
     "acl": {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": MANAGEMENT}},
     "default_intention_policy": "deny",
-    "connect": {"initial_protocol": "auto"},
 }
 
 

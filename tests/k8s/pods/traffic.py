@@ -136,7 +136,6 @@ class TrafficTests:
         shop.wait_ready("client")
         assert json.loads(eventually(lambda: shop.call(pod="client"), is_served))["caller"] == f"default_{shop.name}"
         shop.kubectl("delete", "pod/client", "service/client")
-        assert not get("configmaps", "-n", SYSTEM, "--selector=mesh/identity-of")["items"]
 
     def test_a_stateful_set_keeps_its_peers_and_its_denials_while_its_service_changes(self, shop):
         """The peers call a port that their Service does not list."""

@@ -133,9 +133,10 @@ def _gateway_ports(objects: Objects) -> Iterator[Change]:
         labels = pod.metadata.labels.items()
         for kind, fields in _PORT_FIELDS.items() if aliases else ():
             for wanted, spec in _stored(objects, kind):
-                selector = spec.get("selector") or {}
+                selector: Json = spec.get("selector") or {}
+                selected: Json = selector.get("matchLabels", selector)
                 is_near = wanted.origin.key.namespace in (pod.key.namespace, *objects.cluster.mesh_wide_namespaces)
-                if not (selector.get("matchLabels", selector).items() <= labels and (is_near or kind == ISTIO_GATEWAY)):
+                if not (selected.items() <= labels and (is_near or kind == ISTIO_GATEWAY)):
                     continue
                 named = {str(port) for field in fields for port in values_at(spec, field)}
                 for alias, port in aliases:
