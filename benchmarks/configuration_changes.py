@@ -20,7 +20,8 @@ from benchmarks.sidecar_pairs import (
     two_hops,
     verdict,
 )
-from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, SourceRule, TargetConfig
+from mesh.authz.rules import SourceRule
+from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, TargetConfig
 
 SERVICES = 1000
 ENDPOINTS = 10

@@ -16,8 +16,8 @@ from pathlib import Path
 
 import trio
 
+from agent.common.http.messages import ApiRequest
 from agent.common.http.params import Params
-from agent.common.http.request import ApiRequest
 from agent.common.rpc.calls import EdgesGatherCall, EdgesGathered, decode_result, encode_result
 from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi
 from agent.server.state.edge_board import METRICS_CACHE_S

@@ -24,6 +24,7 @@ from pathlib import Path
 from benchmarks import envoy
 from benchmarks.peers import MTLS_HOP, installed_python, require
 from benchmarks.wrk import wrk
+from mesh.authz.rules import SourceRule
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.sidecar_config import (
     AccessLogConfig,
@@ -31,7 +32,6 @@ from mesh.proxy.sidecar_config import (
     InboundListener,
     LimitsConfig,
     OutboundListener,
-    SourceRule,
     TargetConfig,
     WorkerConfig,
 )

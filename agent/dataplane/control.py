@@ -48,7 +48,7 @@ import msgspec
 import trio
 
 from mesh.agent_levels import AGENT_LEVEL
-from mesh.authz.observed import ObservedListener
+from mesh.authz.edges import ObservedListener
 from mesh.errors import ProtocolError, Unreachable
 from mesh.model.pairs import Pair
 from mesh.proxy.description import Description
@@ -56,10 +56,9 @@ from mesh.proxy.hold_report import HoldReport
 from mesh.proxy.istio_metrics import Increase
 from mesh.proxy.open_connections import Closure, ConnectionPage
 from mesh.proxy.outdated import OutdatedConnections, OutdatedRequest
-from mesh.proxy.resources import ListenerKey
 from mesh.proxy.retention import Build, RetentionStatus
 from mesh.proxy.scaling import Load
-from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
+from mesh.proxy.sidecar_config import ConfigChange, ListenerKey, WorkerConfig
 from mesh.proxy.tap import TapFilter, TapRecord
 from mesh.traffic_metrics.memory import Shown
 from mesh.wire import WIRE_BYTES_MAX, Codec

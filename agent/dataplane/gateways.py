@@ -14,8 +14,8 @@ from agent.dataplane.telemetry.metrics import Sample
 from agent.system.logs.repeats import OnceLog
 from mesh.proxy.client_requests import ClientRequests
 from mesh.proxy.host_counts import HostCounts
-from mesh.proxy.resources import ChainListener, ListenerKey, ServedListener, server_names_of
-from mesh.proxy.sidecar_config import FilterChain, GatewayListener, SidecarConfig
+from mesh.proxy.resources import ChainListener, ServedListener, server_names_of
+from mesh.proxy.sidecar_config import FilterChain, GatewayListener, ListenerKey, SidecarConfig
 from mesh.proxyconfig.chain_validation import ServableChain, servable_chain
 
 _LOG = logging.getLogger("mesh.dataplane")

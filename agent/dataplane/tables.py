@@ -46,7 +46,7 @@ from agent.dataplane.upstream.hold import Hold
 from agent.dataplane.upstream.local_calls import LocalCalls
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.usage import ServiceKey, UsageLog
-from mesh.authz.observed import ObservedListener
+from mesh.authz.edges import ObservedListener
 from mesh.errors import ConfigError
 from mesh.filters.base import AskAgent
 from mesh.model.pairs import Pair
@@ -57,20 +57,13 @@ from mesh.proxy.hold_report import HoldReport
 from mesh.proxy.host_counts import HostCounts, Row, no_rows
 from mesh.proxy.istio_metrics import Increase
 from mesh.proxy.outdated import OutdatedConnections, OutdatedRequest, merged
-from mesh.proxy.resources import (
-    ListenerKey,
-    ServedListener,
-    is_reassigned,
-    listener_changes,
-    listeners,
-    reassigned,
-    successions,
-)
+from mesh.proxy.resources import ServedListener, is_reassigned, listener_changes, listeners, reassigned, successions
 from mesh.proxy.retention import DRAIN_S
 from mesh.proxy.route_matching import compile_routes
 from mesh.proxy.sidecar_config import (
     AccessLogConfig,
     InboundListener,
+    ListenerKey,
     OutboundListener,
     SidecarConfig,
     TargetConfig,

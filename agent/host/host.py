@@ -35,7 +35,8 @@ from agent.host.proxy_monitor import ProxyMonitor
 from agent.host.services.auto_sidecars import AutoSidecars, parse_auto_sidecars
 from agent.host.services.denial_monitor import FILE as TOKEN_OWNERS_FILE
 from agent.host.services.denial_monitor import DenialMonitor
-from agent.host.services.local_state import LocalState, Source
+from agent.host.services.entries import Source
+from agent.host.services.local_state import LocalState
 from agent.host.services.owned_names import OwnedNames
 from agent.host.services.owners import ProxyOwners
 from agent.host.services.records import ServiceRecords

@@ -21,7 +21,7 @@ from agent.common.config.values import RawDefinition
 from agent.common.rpc.port_tls import PortTls
 from agent.common.telemetry import Metrics
 from agent.host.host import Host, own_node
-from agent.host.sidecars.registered import health_of
+from agent.host.sidecars.inputs import health_of
 from agent.system.runtime import Runtime
 from benchmarks.fleet.workload import FLIPPED_NODE, POPULAR, Workload, address_of
 from mesh.errors import MeshError

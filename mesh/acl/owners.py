@@ -22,7 +22,7 @@ from mesh.model.acl import AclOwner, GatewayScope, Rule
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.reserved import is_server_service
-from mesh.model.sites import SITE as SITE
+from mesh.model.sites import SITE
 from mesh.model.users import PORT_GRANT
 from mesh.model.workload_identity import ACL_PREFIX, DEFAULT_NAMESPACE
 from mesh.names import fold

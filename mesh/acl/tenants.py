@@ -28,8 +28,7 @@ from mesh.acl.ports import (
     service_uses,
 )
 from mesh.errors import PermissionDenied
-from mesh.model.authors import Author, authorized_name
-from mesh.model.authors import Grant as Grant
+from mesh.model.authors import Author, Grant, authorized_name
 from mesh.model.catalog import MESH_GATEWAY_KIND, TERMINATING_KIND, Service
 from mesh.model.check import CheckDefinition
 from mesh.model.owners import registered_owner

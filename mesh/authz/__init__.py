@@ -1,8 +1,9 @@
 """Authorization of connections and requests by intentions and AuthorizationPolicies, and dry runs of changes."""
 
 from mesh.authz.connections import Decision, authorize, callable_services
-from mesh.authz.policy import Policy, Verdict, rule_problems
+from mesh.authz.policy import Policy, rule_problems
 from mesh.authz.rules import SourceRule, source_rules
+from mesh.authz.verdict import Verdict
 
 __all__ = [
     "Decision",

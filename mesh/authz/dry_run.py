@@ -13,10 +13,12 @@ from typing import Literal
 import msgspec
 from msgspec.structs import replace
 
-from mesh.authz.observed import OVERFLOW_PATH, Edge, ObservedListener
+from mesh.authz.edges import Edge, ObservedListener
+from mesh.authz.observed import OVERFLOW_PATH
 from mesh.authz.peers import with_peers
-from mesh.authz.policy import Policy, Verdict
+from mesh.authz.policy import Policy
 from mesh.authz.rules import SourceRule, reads_addresses, source_rules
+from mesh.authz.verdict import Verdict
 from mesh.model.intention import WILDCARD, Intention, split_source, wildcard_for
 from mesh.model.pairs import SUCCEEDED, PairRow
 from mesh.model.users import UserRef, is_user_name

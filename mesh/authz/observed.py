@@ -16,8 +16,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.authz.edges import Edge as Edge
-from mesh.authz.edges import ObservedListener as ObservedListener
+from mesh.authz.edges import Edge, ObservedListener
 from mesh.model.destinations import caller_label
 from mesh.model.users import UserRef
 from mesh.names import ServiceRef

@@ -23,8 +23,7 @@ from mesh.authz.policy_rules import PolicyRules
 from mesh.authz.policy_set import CALLERS_MAX, CallerPolicies, PolicySet
 from mesh.authz.request_match import RequestMatch
 from mesh.authz.rules import SourceRule, deciding_intentions
-from mesh.authz.verdict import Condition, verdict_of
-from mesh.authz.verdict import Verdict as Verdict
+from mesh.authz.verdict import Condition, Verdict, verdict_of
 from mesh.errors import ConfigError
 from mesh.http.head import Origin, RequestHead
 from mesh.http.readings import other_readings

@@ -8,8 +8,7 @@ from msgspec.structs import replace
 
 from mesh.authz.connections import authorize
 from mesh.model.catalog import Service
-from mesh.model.intention import WILDCARD, Intention, wildcard_for
-from mesh.model.neighbours import IMPLIED_KEY
+from mesh.model.intention import IMPLIED_KEY, WILDCARD, Intention, wildcard_for
 from mesh.model.pairs import SUCCEEDED, Pair, PairRow
 from mesh.model.users import is_user_name
 from mesh.model.workload_ports import original_service

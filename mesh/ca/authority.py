@@ -16,7 +16,6 @@ from mesh.ca.parsing import converting_errors
 from mesh.ca.subject import subject_of, subject_problem, user_subject
 from mesh.ca.svid import SIGNATURE_ALGORITHMS, key_weakness
 from mesh.errors import ConfigError, InvalidIdentity, PermissionDenied, Refused
-from mesh.model.ca import BACKDATE_S as BACKDATE_S
 from mesh.model.ca import CaRoot, IssuedLeaf
 from mesh.model.users import User
 from mesh.names import SpiffeId, parse_spiffe_id, user_spiffe_id

@@ -19,7 +19,6 @@ from cryptography.x509.oid import ExtendedKeyUsageOID
 from msgspec.structs import replace
 
 from mesh.ca.authority import (
-    BACKDATE_S,
     SigningKey,
     create_root,
     key_usage,
@@ -32,7 +31,7 @@ from mesh.ca.leaf import pem_to_der
 from mesh.ca.parsing import any_serial_number, converting_errors
 from mesh.ca.svid import CHAIN_BYTES_MAX, CHAIN_DEPTH_MAX, check_algorithms, is_issued_by
 from mesh.errors import InvalidIdentity, Refused
-from mesh.model.ca import CaRoot
+from mesh.model.ca import BACKDATE_S, CaRoot
 from mesh.model.duration import format_duration
 
 REQUEST_LIFETIME_S: Final = 90 * 86400.0  # after that, the key of an unanswered request is deleted

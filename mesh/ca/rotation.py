@@ -14,7 +14,6 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from msgspec.structs import replace
 
 from mesh.ca.authority import (
-    BACKDATE_S,
     SigningKey,
     key_usage,
     load_signing_key,
@@ -28,7 +27,7 @@ from mesh.ca.parsing import converting_errors
 from mesh.ca.settings import CaSettings
 from mesh.ca.svid import CHAIN_DEPTH_MAX, check_issuer
 from mesh.errors import InvalidIdentity, LimitExceeded, Refused
-from mesh.model.ca import OWN_KEY, CaRoot
+from mesh.model.ca import BACKDATE_S, OWN_KEY, CaRoot
 from mesh.model.duration import format_duration
 
 TRUSTED_LEAF_LIVES = 2  # an old root stays trusted for this many leaf lifetimes, as in Consul

@@ -22,6 +22,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError
+from mesh.filters.rate_limit import RateLimit
 from mesh.model.catalog import Upstream
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold
@@ -30,7 +31,7 @@ from mesh.traffic.entries.defaults import InstanceRateLimit, PassiveHealthCheck,
 from mesh.traffic.entries.schema import Settings
 from mesh.traffic.fields import LenientTable, Table, positive
 from mesh.traffic.neutral import TargetPolicy
-from mesh.traffic.policy import Limits, LoadBalancing, OutlierDetection, RateLimit
+from mesh.traffic.policy import Limits, LoadBalancing, OutlierDetection
 from mesh.traffic.ports import Port, policy_at
 from mesh.traffic.resolver import outlier_detection_of, rate_limit_of
 

@@ -6,7 +6,8 @@ from typing import Final, NamedTuple, Protocol, TypeVar, cast
 
 from mesh.filters.headers.edits import EditContext, Edits
 from mesh.filters.order import Stage
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.names import ServiceRef
 from mesh.proxy.replies import Reply
 

@@ -10,11 +10,10 @@ from typing import Final, Literal
 import msgspec
 
 from mesh.authz.rules import SourceRule
-from mesh.http.path_policy import EscapedSlashes
-from mesh.proxy_settings import GatewayTopology
+from mesh.proxy_settings import EscapedSlashes, GatewayTopology, UnderscoreAction
 from mesh.traffic.client_tls import BackendTls
 from mesh.traffic.credentials import CredentialRef
-from mesh.traffic.edge import TlsOptions, UnderscoreAction
+from mesh.traffic.edge import TlsOptions
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.route import VirtualHost
 from mesh.traffic.sources import Source

@@ -13,15 +13,15 @@ import msgspec
 
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.free_names import display_name, references_in
-from mesh.acl.owners import SITE, grant_command, has_site_permission, name_of
+from mesh.acl.owners import grant_command, has_site_permission, name_of
 from mesh.errors import ConfigError, PermissionDenied
 from mesh.gateways import sites
 from mesh.gateways.hostnames import ANY_HOST, patterns_for
 from mesh.gateways.route_claims import Claim, RouteClaims
-from mesh.gateways.sites import REDIRECT_PREFIX, SITE_PREFIX
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.intention import WILDCARD
 from mesh.model.kubernetes_services import is_from_kubernetes
+from mesh.model.sites import REDIRECT_PREFIX, SITE, SITE_PREFIX
 from mesh.model.workload_identity import acl_name, declared_identity
 from mesh.names import fold
 from mesh.resources.document import Document, document_of

@@ -6,8 +6,7 @@ A host may write exactly these without mesh:write (see `mesh.gateways.site_acces
 from collections.abc import Mapping
 from typing import Final
 
-from mesh.model.sites import REDIRECT_PREFIX as REDIRECT_PREFIX
-from mesh.model.sites import SITE_PREFIX as SITE_PREFIX
+from mesh.model.sites import SITE_PREFIX
 from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.traffic.sources import Source
 

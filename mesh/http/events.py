@@ -3,7 +3,7 @@
 from typing import Final
 
 from mesh.http.head import RequestHead, ResponseHead
-from mesh.http.trailers import Trailers as Trailers
+from mesh.http.trailers import Trailers
 
 
 class EndOfMessage:

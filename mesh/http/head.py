@@ -7,8 +7,7 @@ code, reading a field of a msgspec Struct is forty times slower.
 from collections.abc import Callable
 from typing import Final
 
-from mesh.http.fields import Headers as Headers
-from mesh.http.fields import first_value
+from mesh.http.fields import Headers, first_value
 from mesh.names import bracketed
 
 Claims = dict[bytes, tuple[bytes, ...]]

@@ -8,9 +8,7 @@ import re
 from typing import Final
 
 from mesh.errors import ProtocolError
-from mesh.http.path_policy import HIDDEN_DOTS
-from mesh.http.path_policy import EscapedSlashes as EscapedSlashes
-from mesh.http.path_policy import PathPolicy as PathPolicy
+from mesh.http.path_policy import HIDDEN_DOTS, PathPolicy
 
 _BROKEN_ESCAPE = re.compile(rb"%(?![0-9A-Fa-f]{2})")
 _ESCAPE = re.compile(rb"%([0-9A-Fa-f]{2})")

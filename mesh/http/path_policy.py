@@ -4,7 +4,7 @@ from typing import Final, Literal
 
 import msgspec
 
-from mesh.proxy_settings import EscapedSlashes as EscapedSlashes
+from mesh.proxy_settings import EscapedSlashes
 
 # A `..` segment with an escaped slash on either side.
 HIDDEN_DOTS: Final = r"%(?:2F|5C)\.\.(?:$|[/;]|%2F|%5C)|/\.\.%(?:2F|5C)"

@@ -11,7 +11,8 @@ from mesh.http.events import END, Rejected, RequestEvent
 from mesh.http.fast_path import SHARES_HEADS, find_head_end, read_request
 from mesh.http.fields import HOP_BY_HOP, TOKEN, folded_spellings, is_authority, tokens
 from mesh.http.head import SENT_PATH, TUNNEL, WEBSOCKET, RequestHead
-from mesh.http.path import DEFAULT_POLICY, PathPolicy, PathRedirect, normalize_path
+from mesh.http.path import DEFAULT_POLICY, PathRedirect, normalize_path
+from mesh.http.path_policy import PathPolicy
 from mesh.http.receiver import (
     HEAD_BYTES_MAX,
     HEAD_END,

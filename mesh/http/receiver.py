@@ -11,9 +11,10 @@ from typing import Final, Generic, TypeVar
 import httptools
 
 from mesh.http.chunked import ChunkFault, ChunkReader
-from mesh.http.events import END, EndOfMessage, Rejected, Trailers
-from mesh.http.fields import HOP_BY_HOP, NEVER_NOMINATED, REMEMBERED_BYTES_MAX, tokens
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.events import END, EndOfMessage, Rejected
+from mesh.http.fields import HOP_BY_HOP, NEVER_NOMINATED, REMEMBERED_BYTES_MAX, Headers, tokens
+from mesh.http.head import RequestHead, ResponseHead
+from mesh.http.trailers import Trailers
 
 HEAD_BYTES_MAX: Final = 60 * 1024  # Envoy's default
 HEADERS_MAX: Final = 100  # Envoy's default

@@ -2,7 +2,7 @@
 
 import msgspec
 
-from mesh.http.head import Headers
+from mesh.http.fields import Headers
 
 
 class Trailers(msgspec.Struct, frozen=True, gc=False):

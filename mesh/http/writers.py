@@ -2,7 +2,8 @@
 
 from typing import Protocol
 
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 
 
 class ResponseWriter(Protocol):

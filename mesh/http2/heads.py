@@ -11,7 +11,8 @@ from mesh.http.chunked import is_forbidden_trailer
 from mesh.http.events import Rejected
 from mesh.http.fields import HOP_BY_HOP, TOKEN, Headers, is_authority, read_digits
 from mesh.http.head import RequestHead, ResponseHead
-from mesh.http.path import PathPolicy, PathRedirect, is_canonical, normalize_path
+from mesh.http.path import PathRedirect, is_canonical, normalize_path
+from mesh.http.path_policy import PathPolicy
 from mesh.http.receive_request import FOLDED, METHOD_BYTES_MAX
 from mesh.http.send import length_line
 from mesh.http2.hpack import BoxedField, Field, checked_name

@@ -17,7 +17,8 @@ from typing import Final
 from mesh.http.events import Rejected
 from mesh.http.fields import response_has_body
 from mesh.http.head import RequestHead, ResponseHead
-from mesh.http.path import DEFAULT_POLICY, PathPolicy
+from mesh.http.path import DEFAULT_POLICY
+from mesh.http.path_policy import PathPolicy
 from mesh.http.receiver import HEADERS_MAX, VERBATIM_HEADERS_MAX
 from mesh.http.receiver import too_large_error as refusal_of_size
 from mesh.http2.frames import (

@@ -5,7 +5,7 @@ Headers are sent immediately. Body data is subject to flow control, and waiting 
 
 from typing import Final, cast
 
-from mesh.http.head import Headers
+from mesh.http.fields import Headers
 from mesh.http2.budget import MemoryBudget
 from mesh.http2.frames import (
     CONTINUATION,

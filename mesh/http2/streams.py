@@ -3,7 +3,8 @@
 from typing import Final
 
 from mesh.http.events import Rejected
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.http2.windows import WindowTuner
 
 NOT_RESET: Final = -1

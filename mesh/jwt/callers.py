@@ -15,8 +15,8 @@ from urllib.parse import unquote_to_bytes
 import msgspec
 
 from mesh.errors import Code, ConfigError
-from mesh.http.fields import HeaderNames
-from mesh.http.head import NO_CLAIMS, Claims, Headers, RequestHead
+from mesh.http.fields import HeaderNames, Headers
+from mesh.http.head import NO_CLAIMS, Claims, RequestHead
 from mesh.jwt.keys import Key, read_keys
 from mesh.jwt.rules import JwtSource, TokenRule
 from mesh.jwt.tokens import InvalidJwt, Token, verify

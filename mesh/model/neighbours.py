@@ -15,8 +15,7 @@ from msgspec.structs import replace
 from mesh.model.catalog import Service
 from mesh.model.check import ServiceHealth
 from mesh.model.host_workloads import CLOSED_PORTS_KEY, HANDSHAKES_KEY
-from mesh.model.intention import IMPLIED_KEY as IMPLIED_KEY
-from mesh.model.intention import WILDCARD, Intention
+from mesh.model.intention import IMPLIED_KEY, WILDCARD, Intention
 from mesh.names import fold
 
 _DESCRIPTION: Final = "Their containers share a network"

@@ -21,7 +21,8 @@ not eject the instance, because the others are probably as busy.
 
 from typing import Final
 
-from mesh.http.head import Headers, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import ResponseHead
 
 UNREACHED: Final = b"mesh-unreached"
 LOST: Final = " lost"

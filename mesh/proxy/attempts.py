@@ -20,7 +20,8 @@ from typing import Final, Protocol
 from msgspec.structs import replace
 
 from mesh.errors import ProtocolError
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.http.receive_response import IN_HTTP2
 from mesh.http2.receiver import IN_HTTP1
 from mesh.proxy.app_unreachable import BUSY, FULL, LOST, UNREACHED

@@ -13,8 +13,7 @@ from cryptography import x509
 from cryptography.hazmat.primitives import hashes
 
 from mesh.ca.svid import load_certificate
-from mesh.proxy.client_cert_header import ForwardClientCert as ForwardClientCert
-from mesh.proxy_settings import ClientCertField as ClientCertField
+from mesh.proxy_settings import ClientCertField
 
 _MUST_QUOTE = frozenset(',;="\\')
 

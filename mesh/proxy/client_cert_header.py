@@ -4,7 +4,7 @@ from collections.abc import Callable
 from typing import Final
 
 from mesh.http.fields import HeaderNames, Headers, folded_spellings
-from mesh.proxy_settings import ForwardClientCert as ForwardClientCert
+from mesh.proxy_settings import ForwardClientCert
 
 HEADER: Final = b"x-forwarded-client-cert"
 _SPELLINGS: Final = HeaderNames((HEADER, *folded_spellings(HEADER)))

@@ -3,9 +3,9 @@
 import random
 from typing import Final
 
+from mesh.filters.rate_limit import RateLimit
 from mesh.model.networks import subscriber_of
 from mesh.proxy.rate_limit import TokenBucket
-from mesh.traffic.policy import RateLimit
 
 CLIENTS_MAX: Final = 16384  # in each of two generations: about 10 MB in all
 

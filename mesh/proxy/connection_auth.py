@@ -19,8 +19,8 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.http.fields import HeaderNames
-from mesh.http.head import Headers, ResponseHead
+from mesh.http.fields import HeaderNames, Headers
+from mesh.http.head import ResponseHead
 from mesh.proxy.replies import Reply
 from mesh.proxy.retry import SAFE_RETRIES, RetryRules, compile_retry
 

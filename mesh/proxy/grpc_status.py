@@ -3,8 +3,8 @@
 from typing import Final
 from urllib.parse import quote
 
-from mesh.http.fields import first_value
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers, first_value
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.http2.frames import CANCEL, ENHANCE_YOUR_CALM, INADEQUATE_SECURITY, REFUSED_STREAM
 
 _GRPC: Final = b"application/grpc"

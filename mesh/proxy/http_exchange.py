@@ -19,9 +19,9 @@ from mesh.errors import ProtocolError
 from mesh.filters.base import BodyHook
 from mesh.filters.error_pages import KEPT_DETAILS, ErrorPages
 from mesh.filters.error_pages.filter import public_reply, sidecar_reply
-from mesh.http.fields import response_has_body
+from mesh.http.fields import Headers, response_has_body
 from mesh.http.h1 import ClientConnection
-from mesh.http.head import APPLICATION_CLOSES_LINES, Headers, RequestHead, ResponseHead
+from mesh.http.head import APPLICATION_CLOSES_LINES, RequestHead, ResponseHead
 from mesh.proxy.app_unreachable import FULL, as_lost, take_mark
 from mesh.proxy.attempts import AttemptTarget, UpstreamRequest
 from mesh.proxy.capacity import Capacity

@@ -7,9 +7,9 @@ from abc import ABC, abstractmethod
 from collections.abc import Callable
 from typing import Protocol
 
-from mesh.http.head import Headers, ResponseHead
-from mesh.http.writers import RequestWriter as RequestWriter
-from mesh.http.writers import ResponseWriter as ResponseWriter
+from mesh.http.fields import Headers
+from mesh.http.head import ResponseHead
+from mesh.http.writers import RequestWriter, ResponseWriter
 from mesh.proxy.relay import Pipe, Relay
 from mesh.proxy.replies import Reply
 from mesh.proxy.retry import FailureKind

@@ -18,8 +18,8 @@ from urllib.parse import unquote_to_bytes
 
 from mesh.errors import ProtocolError
 from mesh.filters.base import Outcome
-from mesh.http.fields import first_value, retry_after_s
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import Headers, first_value, retry_after_s
+from mesh.http.head import RequestHead
 from mesh.proxy.collector import GRPC_PACKAGE, HTTP_PATHS, PATH_LENGTH_MAX, UNSAMPLED, Collector
 from mesh.proxy.grpc_status import is_grpc, name_of_status, status_of_call
 from mesh.proxy.protobuf import Message

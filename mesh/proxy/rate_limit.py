@@ -6,8 +6,8 @@ Like Envoy's bucket (measured on 1.40), it fills continuously: `tokens_per_fill`
 
 import random
 
+from mesh.filters.rate_limit import RateLimit
 from mesh.proxy.host_counts import Row
-from mesh.traffic.policy import RateLimit
 
 _WHOLE = 1.0 - 1e-6  # one token, allowing for rounding errors
 

@@ -2,7 +2,8 @@
 
 import msgspec
 
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead
 from mesh.proxy.app_unreachable import BUSY
 from mesh.proxy.grpc_status import (
     DEADLINE_EXCEEDED,

@@ -13,8 +13,8 @@ from typing import Final, Literal
 
 import msgspec
 
-from mesh.http.fields import IDEMPOTENT_METHODS
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import IDEMPOTENT_METHODS, Headers
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.model.matching import compile_headers
 from mesh.traffic.policy import RetryCondition, RetryPolicy
 

@@ -11,9 +11,12 @@ from msgspec.structs import replace
 
 from mesh.errors import ConfigError
 from mesh.filters.cors.filter import CorsRules
+from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import EditContext, Edits, compile_edits
+from mesh.filters.mirror import Mirror
 from mesh.filters.session_persistence.filter import Sessions
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead
 from mesh.http.path import normalize_rule
 from mesh.model.match import PathMatch, RouteMatch
 from mesh.proxy.conditions import Listener, decide, host_name
@@ -27,17 +30,7 @@ from mesh.proxy.rewrite import (
     with_query,
 )
 from mesh.proxy.route_index import SHARED_MAX, RouteIndex
-from mesh.traffic.route import (
-    DirectResponse,
-    Forward,
-    HeaderEdits,
-    Mirror,
-    Redirect,
-    RouteTable,
-    Rule,
-    VirtualHost,
-    WeightedTarget,
-)
+from mesh.traffic.route import DirectResponse, Forward, Redirect, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.sequences import former_positions
 
 ROUTERS_KEPT = 64  # tables cached from validation for serving; one of 500 rules takes 700 KB

@@ -5,14 +5,16 @@ from collections.abc import Collection, Iterable
 from typing import Final
 
 from mesh.errors import ConfigError
+from mesh.filters.checks import InvalidRoute
+from mesh.filters.rate_limit import RateLimit
 from mesh.proxy.balancing import check_policy
 from mesh.proxy.hashing import compile_request_hash
 from mesh.proxy.retry import compile_retry
 from mesh.proxy.route_matching import Router
 from mesh.traffic.neutral import target_names
-from mesh.traffic.policy import LoadBalancing, RateLimit, RetryPolicy
+from mesh.traffic.policy import LoadBalancing, RetryPolicy
 from mesh.traffic.route import RouteTable, Rule, VirtualHost
-from mesh.traffic.validation import InvalidRoute, check_routes
+from mesh.traffic.validation import check_routes
 
 SECONDS_MAX: Final = 366 * 86400.0  # limit on any duration: a longer one is a mistake
 COUNT_MAX: Final = 2**32

@@ -12,10 +12,11 @@ from typing import Final, Literal
 
 import msgspec
 
-from mesh.authz.rules import SourceRule as SourceRule
+from mesh.authz.rules import SourceRule
 from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.filters.login import LoginProvider
-from mesh.http.path import PathPolicy
+from mesh.filters.rate_limit import RateLimit
+from mesh.http.path_policy import PathPolicy
 from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.jwt.rules import TokenRule
 from mesh.model.ca import Revocation
@@ -23,22 +24,14 @@ from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.egress import UNROUTED, EgressMode, RoutedPorts
 from mesh.model.last_resort import IN_USE, STANDBYS, Rank
 from mesh.model.users import UserLogin
-from mesh.proxy.client_cert import ClientCertField, ForwardClientCert
 from mesh.proxy.collector import Collector, Resource, proxy_resource
 from mesh.proxy.istio_metrics import Reporter
 from mesh.proxy.metric_overrides import MetricOverride
 from mesh.proxy.trace_context import TraceForm
+from mesh.proxy_settings import ClientCertField, ForwardClientCert
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.edge import EdgePolicy, TlsOptions
-from mesh.traffic.policy import (
-    LoadBalancing,
-    OutlierDetection,
-    PoolPolicy,
-    Probation,
-    RateLimit,
-    RetryBudget,
-    RetryPolicy,
-)
+from mesh.traffic.policy import LoadBalancing, OutlierDetection, PoolPolicy, Probation, RetryBudget, RetryPolicy
 from mesh.traffic.route import RouteTable, Rule, VirtualHost
 from mesh.traffic.tcp_route import TcpRule
 

@@ -9,7 +9,8 @@ Envoy and some peers' sidecars do not name the source, so an unmarked response i
 
 from typing import Final
 
-from mesh.http.head import Headers, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import ResponseHead
 from mesh.proxy.app_unreachable import BUSY, LOST
 from mesh.proxy.replies import TERMINATED, UPSTREAM_PROTOCOL_ERROR, Reply
 

@@ -6,7 +6,7 @@ from typing import Literal
 import msgspec
 
 from mesh.errors import ConfigError
-from mesh.http.head import Headers
+from mesh.http.fields import Headers
 from mesh.proxy.access_log.record import LoggedExchange
 from mesh.proxy.grpc_status import status_of_call
 from mesh.proxy.success import Outcome, connection_outcome, request_outcome

@@ -7,8 +7,7 @@ import re
 from collections.abc import Mapping
 from typing import Final, Literal, NamedTuple
 
-from mesh.http.fields import HeaderNames
-from mesh.http.head import Headers
+from mesh.http.fields import HeaderNames, Headers
 
 TraceForm = Literal["w3c", "b3", "b3multi"]
 

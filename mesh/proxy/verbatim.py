@@ -15,7 +15,8 @@ from msgspec.structs import replace
 
 from mesh.errors import ProtocolError
 from mesh.http.head import TUNNEL, WEBSOCKET, RequestHead
-from mesh.http.path import PathPolicy, PathRedirect, escape_non_ascii, escape_stray_percents, normalize_path
+from mesh.http.path import PathRedirect, escape_non_ascii, escape_stray_percents, normalize_path
+from mesh.http.path_policy import PathPolicy
 from mesh.proxy.replies import DENIED, Reply
 
 _PLAIN_METHOD: Final = re.compile(rb"[A-Z-]+")

@@ -12,6 +12,7 @@ from msgspec.structs import replace
 from mesh.effective.config import EffectiveConfig, changes
 from mesh.effective.recording import Lookups
 from mesh.errors import ConfigError
+from mesh.filters.mirror import Mirror
 from mesh.gateways.model import INVALID_BACKEND
 from mesh.model.catalog import Upstream
 from mesh.model.check import ServiceHealth
@@ -27,7 +28,7 @@ from mesh.traffic.client_tls import BackendTls
 from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.remote_chains import with_all_datacenters
-from mesh.traffic.route import Forward, Mirror, Rule, SideTarget, VirtualHost, WeightedTarget
+from mesh.traffic.route import Forward, Rule, SideTarget, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import parse_target, service_label
 from mesh.traffic.shift import Shift, shifted_rule
 from mesh.traffic.tcp_route import TcpRule

@@ -6,6 +6,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.filters.error_pages import ErrorPages
+from mesh.filters.rate_limit import RateLimit
 from mesh.gateways.model import Listener
 from mesh.http.path_policy import PathPolicy
 from mesh.model.catalog import Service
@@ -13,7 +14,6 @@ from mesh.proxy_settings import GatewayTopology, ProxySettings
 from mesh.proxyconfig.endpoints import ip_address
 from mesh.traffic.edge import EdgePolicy
 from mesh.traffic.fields import LenientTable
-from mesh.traffic.policy import RateLimit
 
 # The defaults of a port for egress traffic, where requests leave as they would from a sidecar.
 EGRESS_DEFAULTS: Mapping[str, object] = {

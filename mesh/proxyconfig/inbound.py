@@ -12,7 +12,8 @@ from mesh.effective.config import EffectiveConfig
 from mesh.effective.workload import MESH_ENTRY, WorkloadConfig
 from mesh.errors import ConfigError
 from mesh.filters.ext_authz.delegation import enforcing_providers
-from mesh.http.path import EscapedSlashes, PathPolicy
+from mesh.filters.rate_limit import RateLimit
+from mesh.http.path_policy import PathPolicy
 from mesh.jwt.rules import Provider
 from mesh.model.catalog import Proxy, ServicePort
 from mesh.model.config_entry import ConfigEntry
@@ -22,7 +23,6 @@ from mesh.model.match import RouteMatch
 from mesh.model.neighbours import bridge_address, service_behind
 from mesh.model.ports import AUTO, PORTS_MAX, application_ports, are_peers, is_never_http, may_be_http, port_protocol
 from mesh.model.workload_ports import ANY_PORT, direct_port_name, direct_port_number, served_workload_ports
-from mesh.proxy.client_cert import ForwardClientCert
 from mesh.proxy.neighbour_sources import OTHER_CALLERS, OTHER_FAMILY, local_key
 from mesh.proxy.sidecar_config import (
     LISTENER_CONNECTIONS_MAX,
@@ -30,7 +30,7 @@ from mesh.proxy.sidecar_config import (
     NO_LIMIT,
     InboundListener,
 )
-from mesh.proxy_settings import ProxySettings
+from mesh.proxy_settings import EscapedSlashes, ForwardClientCert, ProxySettings
 from mesh.proxyconfig.connection_settings import seconds
 from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
 from mesh.proxyconfig.inputs import SidecarInputs
@@ -43,7 +43,6 @@ from mesh.source_ip import source_ip_problem
 from mesh.traffic.consul import path_match_of
 from mesh.traffic.effective import Entries, is_http_like
 from mesh.traffic.entries.defaults import MeshEntry, ServiceDefaults
-from mesh.traffic.policy import RateLimit
 from mesh.traffic.resolver import rate_limit_of
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 

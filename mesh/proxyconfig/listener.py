@@ -12,13 +12,14 @@ from msgspec.structs import replace
 from mesh.authz.rules import SourceRule
 from mesh.filters.ext_authz.delegation import Delegation, delegations
 from mesh.filters.login import LoginProvider, with_policies
-from mesh.http.path import DEFAULT_POLICY, PathPolicy
+from mesh.filters.rate_limit import RateLimit
+from mesh.http.path import DEFAULT_POLICY
+from mesh.http.path_policy import PathPolicy
 from mesh.http.receiver import HEADERS_MAX, VERBATIM_HEADERS_MAX
 from mesh.jwt.rules import TokenRule
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.intention import WILDCARD
 from mesh.model.users import UserLogin
-from mesh.proxy.client_cert import ClientCertField, ForwardClientCert
 from mesh.proxy.collector import Resource
 from mesh.proxy.metric_overrides import MetricOverride
 from mesh.proxy.resources import ChainListener, Listener, acting_as, chains_of, server_names_of
@@ -43,10 +44,11 @@ from mesh.proxy.sidecar_config import (
     TerminatedTls,
 )
 from mesh.proxy.tap import Direction
+from mesh.proxy_settings import ClientCertField, ForwardClientCert
 from mesh.proxyconfig.request_readers import policies_read_paths, routes_read_paths, routes_read_requests
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.edge import EdgePolicy
-from mesh.traffic.policy import PoolPolicy, RateLimit
+from mesh.traffic.policy import PoolPolicy
 from mesh.traffic.ports import without_port
 from mesh.traffic.route import RouteTable, VirtualHost
 from mesh.traffic.tcp_route import TcpRule, rules_for_caller

@@ -33,8 +33,7 @@ from mesh.model.ports import served_ports
 from mesh.model.workload_ports import ANY_PORT, direct_port_name, workload_ports
 from mesh.names import fold, service_spiffe_id
 from mesh.proxy.sidecar_config import ExternalMatch, OutboundListener, TargetConfig
-from mesh.proxy_settings import SERVICES_MAX as SERVICES_MAX
-from mesh.proxy_settings import WORKLOAD_PRELOAD_SERVICES, ProxySettings
+from mesh.proxy_settings import SERVICES_MAX, WORKLOAD_PRELOAD_SERVICES, ProxySettings
 from mesh.proxyconfig.discovered import discovered_listeners
 from mesh.proxyconfig.endpoints import endpoint_id, ip_address
 from mesh.proxyconfig.external_listeners import RenderedHosts

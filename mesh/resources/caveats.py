@@ -5,12 +5,12 @@ from itertools import chain, islice
 from typing import Literal, NamedTuple
 
 from mesh.errors import ConfigError
+from mesh.filters.checks import InvalidRoute
 from mesh.filters.headers.edits import compile_value
 from mesh.model.pattern_budget import unlimited_patterns
 from mesh.proxy.rule_validation import check_host
 from mesh.resources.schema import Keys, path_of
 from mesh.traffic.route import Forward, Rule, VirtualHost, WeightedTarget
-from mesh.traffic.validation import InvalidRoute
 
 _NAME_LISTS = frozenset(("headers", "withoutHeaders", "queryParams", "set", "add", "remove"))
 

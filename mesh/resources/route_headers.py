@@ -4,7 +4,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.traffic.route import HeaderEdits
+from mesh.filters.headers import HeaderEdits
 
 HOST_HEADERS: Final = ("host", ":authority")
 

@@ -7,8 +7,13 @@ import msgspec
 
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
-from mesh.model.intention_authors import is_only_from_labels, label_author, manifest_author, overruled
-from mesh.model.intention_authors import was_changed_elsewhere as was_changed_elsewhere
+from mesh.model.intention_authors import (
+    is_only_from_labels,
+    label_author,
+    manifest_author,
+    overruled,
+    was_changed_elsewhere,
+)
 from mesh.names import fold
 from mesh.state.intentions import IntentionEntry, IntentionTable, pair_key
 

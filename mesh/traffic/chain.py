@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError
+from mesh.filters.headers import HeaderEdits
 from mesh.model.config_entry import PROXY_DEFAULTS
 from mesh.model.destinations import remote_label, split_label
 from mesh.model.ports import AUTO
@@ -25,7 +26,7 @@ from mesh.traffic.graph import Branch, Graph, Node, Resolver, Target, compile_gr
 from mesh.traffic.neutral import SERVICE_TRAFFIC, TargetPolicy, target_names
 from mesh.traffic.policy import LoadBalancing
 from mesh.traffic.resolver import load_balancing_of
-from mesh.traffic.route import Forward, HeaderEdits, RouteTable, Rule, VirtualHost, WeightedTarget
+from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import SelectedPolicy, Subset, parse_service
 from mesh.traffic.shift import apply_shifts, shifted_tcp_rules
 from mesh.traffic.sources import Source, Sourced

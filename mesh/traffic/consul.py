@@ -1,6 +1,7 @@
 """Conversion of the fields of Consul's service-router and service-splitter entries to the route model."""
 
 from mesh.errors import ConfigError
+from mesh.filters.headers import HeaderEdits
 from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.match import NamedMatch, PathKind, PathMatch, RouteMatch, StringKind, StringMatch
 from mesh.traffic.entries.gateways import HeaderFilter, RetryFilter, TimeoutFilter
@@ -14,7 +15,6 @@ from mesh.traffic.entries.routing import (
 )
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.policy import RetryCondition, RetryPolicy, Timeouts
-from mesh.traffic.route import HeaderEdits
 
 CHAIN_KINDS = (
     *GENERAL_KINDS, "service-defaults", "service-router", "service-splitter", "service-resolver", SERVICE_TRAFFIC,

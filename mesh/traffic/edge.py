@@ -6,11 +6,9 @@ from typing import Literal
 import msgspec
 
 from mesh.filters.body_limit import describe_body_limit
-from mesh.filters.compression import Encoding
 from mesh.filters.error_pages import ErrorPages
-from mesh.proxy_settings import NO_TOPOLOGY, GatewayTopology, ProxySettings
-from mesh.proxy_settings import UnderscoreAction as UnderscoreAction
-from mesh.traffic.policy import RateLimit
+from mesh.filters.rate_limit import RateLimit
+from mesh.proxy_settings import NO_TOPOLOGY, Encoding, GatewayTopology, ProxySettings, UnderscoreAction
 
 CONNECTIONS_PER_CLIENT_MAX = ProxySettings.max_connections_per_client.default
 

@@ -11,8 +11,7 @@ from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
 from mesh.model.destinations import intention_name_problem
 from mesh.model.owners import is_registration_only
 from mesh.model.peering import EXPORTS_KIND
-from mesh.proxy_settings import PROTOCOLS as PROTOCOLS
-from mesh.proxy_settings import ProxySettings, invalid_settings, switched_off
+from mesh.proxy_settings import PROTOCOLS, ProxySettings, invalid_settings, switched_off
 from mesh.traffic.effective import general_config
 from mesh.traffic.entries.defaults import ClusterDefaults, MeshEntry, ProxyDefaults, ServiceDefaults, UpstreamSettings
 from mesh.traffic.entries.gateways import TerminatingEntry

@@ -7,7 +7,6 @@ from typing import Literal
 
 import msgspec
 
-from mesh.filters.rate_limit import RateLimit as RateLimit
 from mesh.model.match import NamedMatch
 
 RetryCondition = Literal[

@@ -1,10 +1,11 @@
 """Conversion of Consul's load balancer, passive health check and rate limit settings to traffic policies."""
 
 from mesh.errors import ConfigError
+from mesh.filters.rate_limit import RateLimit
 from mesh.traffic.entries.defaults import InstanceRateLimit, PassiveHealthCheck, PathRateLimit
 from mesh.traffic.entries.routing import HashedAttribute, ServiceResolver
 from mesh.traffic.fields import whole
-from mesh.traffic.policy import BalancerKind, HashPolicy, LoadBalancing, OutlierDetection, RateLimit
+from mesh.traffic.policy import BalancerKind, HashPolicy, LoadBalancing, OutlierDetection
 
 _KINDS: dict[str, BalancerKind] = {
     "": "round_robin",

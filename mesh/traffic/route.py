@@ -13,17 +13,17 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.filters.basic_auth import BasicAuth
-from mesh.filters.cors import Cors as Cors
+from mesh.filters.cors import Cors
 from mesh.filters.ext_authz import ExtAuthzProvider
-from mesh.filters.faults import Abort as Abort
-from mesh.filters.faults import Delay as Delay
+from mesh.filters.faults import Abort, Delay
 from mesh.filters.forwarding import ErrorService, Forwarding
-from mesh.filters.headers import HeaderEdits as HeaderEdits
-from mesh.filters.mirror import Mirror as Mirror
-from mesh.filters.session_persistence import SessionPersistence as SessionPersistence
+from mesh.filters.headers import HeaderEdits
+from mesh.filters.mirror import Mirror
+from mesh.filters.rate_limit import RateLimit
+from mesh.filters.session_persistence import SessionPersistence
 from mesh.filters.source_ranges import SourceRanges
 from mesh.model.match import RouteMatch
-from mesh.traffic.policy import RateLimit, RetryPolicy, Timeouts
+from mesh.traffic.policy import RetryPolicy, Timeouts
 
 WHOLE_PATH = "(?s).+"  # the pattern of a RegexRewrite that replaces the whole path
 

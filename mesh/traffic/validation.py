@@ -16,7 +16,6 @@ from mesh.filters.checks import (
     check_status,
     check_text,
 )
-from mesh.filters.checks import InvalidRoute as InvalidRoute
 from mesh.filters.headers import check_edits
 from mesh.http.head import REQUEST_PARTS
 from mesh.model.claims import is_claim_name

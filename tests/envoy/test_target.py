@@ -9,6 +9,9 @@ from msgspec.structs import replace
 
 from agent.dataplane.control import Ack
 from mesh.envoy.options import Options
+from mesh.filters.faults import Abort
+from mesh.filters.mirror import Mirror
+from mesh.filters.rate_limit import RateLimit
 from mesh.model.claims import claim_name
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.sidecar_config import (
@@ -27,23 +30,12 @@ from mesh.traffic.policy import (
     OutlierDetection,
     PoolPolicy,
     Probation,
-    RateLimit,
     RetryBudget,
     RetryPolicy,
     SlowStart,
     Timeouts,
 )
-from mesh.traffic.route import (
-    Abort,
-    DirectResponse,
-    Forward,
-    Mirror,
-    Redirect,
-    RouteTable,
-    Rule,
-    VirtualHost,
-    WeightedTarget,
-)
+from mesh.traffic.route import DirectResponse, Forward, Redirect, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
 from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import Authority, WorkerProcess

@@ -1,11 +1,11 @@
 """Random tables whose rules forward, rewrite, redirect, answer and edit, and requests that reach them."""
 
+from mesh.filters.cors import Cors
+from mesh.filters.headers import HeaderEdits
 from mesh.model.match import PathMatch, RouteMatch, StringMatch
 from mesh.traffic.route import (
-    Cors,
     DirectResponse,
     Forward,
-    HeaderEdits,
     Redirect,
     RegexRewrite,
     RouteTable,

@@ -5,8 +5,8 @@ from http.client import HTTPConnection
 
 from msgspec.structs import replace
 
+from mesh.filters.headers import HeaderEdits
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
-from mesh.traffic.route import HeaderEdits
 from tests.support.agents.workers import Authority
 from tests.support.envoy.envoy_peer import LIMIT_S
 from tests.support.envoy.envoy_static import serving

@@ -9,12 +9,13 @@ import pytest
 
 from mesh.authz import SourceRule
 from mesh.authz.policy_rules import Callers, PolicyRule, PolicyRules
+from mesh.filters.headers import HeaderEdits
+from mesh.filters.rate_limit import RateLimit
 from mesh.jwt.rules import DEFAULT_LOCATIONS, JwtSource, TokenRule
 from mesh.model.permission import Permission
 from mesh.proxy.sidecar_config import LOCAL_APPLICATION, AccessLogConfig, InboundListener
 from mesh.traffic.effective import forward_all
-from mesh.traffic.policy import RateLimit
-from mesh.traffic.route import HeaderEdits, RouteTable, VirtualHost
+from mesh.traffic.route import RouteTable, VirtualHost
 from tests.interop.envoy_logs import Backend
 from tests.support.agents.workers import Authority
 from tests.support.credentials.issuers import ISSUER, jwks, token

@@ -12,22 +12,14 @@ import pytest
 
 from mesh.authz import SourceRule
 from mesh.authz.policy_rules import PolicyRule, PolicyRules
+from mesh.filters.headers import HeaderEdits
 from mesh.filters.source_ranges import SourceRanges
-from mesh.http.path import PathPolicy
+from mesh.http.path_policy import PathPolicy
 from mesh.model.match import PathMatch, RouteMatch
 from mesh.model.permission import HOST, PATH, Permission, ValueList
 from mesh.proxy.sidecar_config import FilterChain, GatewayListener
 from mesh.traffic.edge import EdgePolicy
-from mesh.traffic.route import (
-    DirectResponse,
-    Forward,
-    HeaderEdits,
-    RegexRewrite,
-    RouteTable,
-    Rule,
-    VirtualHost,
-    WeightedTarget,
-)
+from mesh.traffic.route import DirectResponse, Forward, RegexRewrite, RouteTable, Rule, VirtualHost, WeightedTarget
 from tests.interop.envoy_actions import both
 from tests.support.host.needs import needs
 

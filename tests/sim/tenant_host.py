@@ -21,9 +21,9 @@ from msgspec.structs import replace
 
 from agent.app import Agent
 from agent.common.config import loader
+from agent.common.http.messages import ApiRequest
 from agent.common.http.params import params_of
 from agent.common.http.replies import begin, finish
-from agent.common.http.request import ApiRequest
 from agent.host.checks.types.connections import Connector
 from agent.host.workers import groups
 from agent.host.workers.supervisor import WorkerSupervisor

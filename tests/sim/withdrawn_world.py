@@ -12,9 +12,9 @@ from click.testing import CliRunner
 from agent.cli.common import client
 from agent.cli.main import cli
 from agent.common.http.errors import error_response
+from agent.common.http.messages import ApiRequest
 from agent.common.http.params import params_of
 from agent.common.http.replies import begin, finish
-from agent.common.http.request import ApiRequest
 from agent.common.http.router import Router
 from agent.common.rpc.calls import ListPairsCall
 from agent.interfaces.api.acl.invitations import InvitationsApi

@@ -11,11 +11,12 @@ from agent.cli.acl.output import Row, print_token, row_of, rows_of, show
 from agent.cli.acl.policies import policy, role, templated_policy
 from agent.cli.acl.suggestions import suggest
 from agent.cli.acl.tokens import ANONYMOUS, token
-from agent.cli.common.client import Api, connect, segment
+from agent.cli.common.client import Api, connect
 from agent.cli.common.flags import FreeCommand, GoGroup, api_flags, format_flag
 from agent.cli.common.input_errors import input_errors
 from agent.cli.common.output import print_json
 from agent.cli.security.agent_tls import acl_summary
+from agent.common.http.api_basics import segment
 from agent.common.parsing.secret_files import read_secret
 
 if TYPE_CHECKING:

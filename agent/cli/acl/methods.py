@@ -6,10 +6,11 @@ import click
 
 from agent.cli.acl.grants import resolve_id_prefix
 from agent.cli.acl.output import Row, print_entry, print_method, print_rule, row_of, show, show_all
-from agent.cli.common.client import Api, Json, connect, segment
+from agent.cli.common.client import Api, Json, connect
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
 from agent.cli.common.input_errors import input_errors
 from agent.cli.common.value_file import read_value
+from agent.common.http.api_basics import segment
 from agent.common.parsing.pem_files import read_certificates
 from agent.common.parsing.secret_files import read_secret
 

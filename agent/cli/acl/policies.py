@@ -6,10 +6,11 @@ import click
 
 from agent.cli.acl.grants import grant_fields, grant_flags, merge_grants, resolve_id_prefix
 from agent.cli.acl.output import Row, print_entry, print_policy, print_role, row_of, show, show_all
-from agent.cli.common.client import Api, Json, connect, segment
+from agent.cli.common.client import Api, Json, connect
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
 from agent.cli.common.output import print_json
 from agent.cli.common.value_file import read_text_argument
+from agent.common.http.api_basics import segment
 
 _meta = click.option("-meta", is_flag=True, help="Also show the hash and the Raft indexes.")
 _id = click.option("-id", "row_id", default="", help="The ID of the policy or role, or a unique prefix of the ID.")

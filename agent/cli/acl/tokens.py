@@ -5,8 +5,9 @@ import click
 from agent.cli.acl.grants import grant_fields, grant_flags, merge_grants, resolve_id_prefix
 from agent.cli.acl.output import Row, print_token, row_of, rows_of, show, show_all
 from agent.cli.common import installation
-from agent.cli.common.client import Api, connect, segment
+from agent.cli.common.client import Api, connect
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
+from agent.common.http.api_basics import segment
 
 ANONYMOUS = "00000000-0000-0000-0000-000000000002"
 _MANAGEMENT_POLICY = "00000000-0000-0000-0000-000000000001"

@@ -22,8 +22,8 @@ from agent.cli.common.flags import API_FLAGS, is_true
 from agent.cli.common.input_errors import input_errors
 from agent.cli.common.platform import IS_LINUX
 from agent.cli.common.signals import ended_by_reader
-from agent.common.http.api_basics import segment as segment
-from agent.common.http.api_client import TOKEN_HEADER, ApiError, Client, Params, is_filtered
+from agent.common.http.api_basics import ApiError
+from agent.common.http.api_client import TOKEN_HEADER, Client, Params, is_filtered
 from agent.common.parsing.pem_files import (
     load_cas,
     load_chain,

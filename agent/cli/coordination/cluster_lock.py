@@ -11,7 +11,8 @@ from typing import Protocol
 
 import httpx
 
-from agent.cli.common.client import Json, segment
+from agent.cli.common.client import Json
+from agent.common.http.api_basics import segment
 from agent.common.http.api_client import Params
 
 # Flags that Consul's clients mark such keys with (api/lock.go, api/semaphore.go)

@@ -11,10 +11,11 @@ from typing import TypeVar
 import click
 import trio
 
-from agent.cli.common.client import Api, CallFailed, connect, segment
+from agent.cli.common.client import Api, CallFailed, connect
 from agent.cli.common.flags import Duration, GoCommand, api_flags
 from agent.cli.coordination.cluster_lock import ClusterLock, Conflict, Mutex, Row, Semaphore
 from agent.cli.coordination.watch import shell_arguments
+from agent.common.http.api_basics import segment
 from agent.system.variables import variables_for_child
 
 T = TypeVar("T")

@@ -10,8 +10,9 @@ from typing import Final
 import click
 import msgspec
 
-from agent.cli.common.client import Api, CallFailed, ErrorResponse, segment
+from agent.cli.common.client import Api, CallFailed, ErrorResponse
 from agent.cli.common.context import CA_PEM, KEY_PEM, stored_context, update_context
+from agent.common.http.api_basics import segment
 from agent.system.memory_files import as_path
 from mesh.errors import Code
 

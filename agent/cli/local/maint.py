@@ -4,10 +4,11 @@ from functools import partial
 
 import click
 
-from agent.cli.common.client import Api, Json, connect, segment
+from agent.cli.common.client import Api, Json, connect
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, printable
 from agent.cli.common.propagation import waits_for_proxies
+from agent.common.http.api_basics import segment
 from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX
 
 

@@ -8,13 +8,14 @@ from ipaddress import IPv4Network, IPv6Network, ip_network
 import click
 from msgspec.structs import replace
 
-from agent.cli.common.client import Json, connect, segment
+from agent.cli.common.client import Json, connect
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.common.platform import require_linux
 from agent.cli.common.repeats import note_kept, reset_flag
 from agent.cli.local import kept_redirections, nftables, stored_redirections
 from agent.cli.local.stored_redirections import Flags, Stored
+from agent.common.http.api_basics import segment
 from agent.system.net.addresses import has_ipv6
 from mesh.errors import ConfigError
 from mesh.model.catalog import VIRTUAL_NETWORK

@@ -2,12 +2,13 @@
 
 from typing import cast
 
-from agent.cli.common.client import Api, Json, segment
+from agent.cli.common.client import Api, Json
 from agent.cli.common.value_file import print_note, read_document
 from agent.common.config.documents import Document, Keys, Origin, indentation_hint
 from agent.common.config.values import RawDefinition
 from agent.common.definitions import configured_services
 from agent.common.definitions.resources import read_resources
+from agent.common.http.api_basics import segment
 from agent.common.parsing.notices import collect_warnings, reject_or_warn
 from agent.common.parsing.strict_json import Block
 from mesh.errors import ConfigError

@@ -6,11 +6,12 @@ from typing import Any
 
 import click
 
-from agent.cli.common.client import Api, Json, connect, print_warnings, segment
+from agent.cli.common.client import Api, Json, connect, print_warnings
 from agent.cli.common.flags import GoGroup, Pair, api_flags
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.service_mesh.exports import export, exported_services, imported_services
+from agent.common.http.api_basics import segment
 from agent.system.net.addresses import split_address
 
 

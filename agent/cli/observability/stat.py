@@ -7,7 +7,7 @@ from collections.abc import Sequence
 import click
 import msgspec
 
-from agent.cli.common.client import Api, CallFailed, Json, connect, segment
+from agent.cli.common.client import Api, CallFailed, Json, connect
 from agent.cli.common.failing_hops import find_failing_hop
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.known_services import warn_unknown
@@ -24,6 +24,7 @@ from agent.cli.observability.traffic_view import (
     sort_rows,
     styled,
 )
+from agent.common.http.api_basics import segment
 from agent.interfaces.analysis.traffic_metrics import Routes, Traffic
 from mesh.model.destinations import is_local
 from mesh.names import fold

@@ -2,11 +2,12 @@
 
 import click
 
-from agent.cli.common.client import Json, connect, segment
+from agent.cli.common.client import Json, connect
 from agent.cli.common.flags import GoGroup, Pair, api_flags, format_flag
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_columns, print_json, print_table
 from agent.cli.common.value_file import read_text_argument
+from agent.common.http.api_basics import segment
 from agent.common.http.api_client import Params
 
 _SHORT_ID_CHARACTERS = 8

@@ -5,11 +5,12 @@ import re
 
 import click
 
-from agent.cli.common.client import CallFailed, Json, connect, print_warnings, segment
+from agent.cli.common.client import CallFailed, Json, connect, print_warnings
 from agent.cli.common.flags import GoCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.security.agent_tls import warn_if_unprotected
+from agent.common.http.api_basics import segment
 from agent.system.logs.journal import for_output
 from mesh.errors import MeshError
 from mesh.names import bracketed

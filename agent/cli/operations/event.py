@@ -2,8 +2,9 @@
 
 import click
 
-from agent.cli.common.client import connect, segment
+from agent.cli.common.client import connect
 from agent.cli.common.flags import GoCommand, api_flags
+from agent.common.http.api_basics import segment
 
 
 @click.command(cls=GoCommand)

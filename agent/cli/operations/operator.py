@@ -4,13 +4,14 @@ import json
 
 import click
 
-from agent.cli.common.client import CallFailed, Json, connect, segment
+from agent.cli.common.client import CallFailed, Json, connect
 from agent.cli.common.flags import GoGroup, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
 from agent.cli.common.terminal import is_interactive
 from agent.cli.operations.primary import promote
 from agent.cli.operations.quorum import recover
 from agent.cli.security.agent_tls import warn_if_unprotected
+from agent.common.http.api_basics import segment
 
 
 @click.group(cls=GoGroup)

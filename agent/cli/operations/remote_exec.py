@@ -8,10 +8,11 @@ import time
 import click
 
 from agent.cli.acl.output import row_of
-from agent.cli.common.client import Api, Json, connect, segment
+from agent.cli.common.client import Api, Json, connect
 from agent.cli.common.flags import Duration, GoCommand, api_flags
 from agent.cli.common.signals import end_by_signals
 from agent.cli.common.value_file import read_argument
+from agent.common.http.api_basics import segment
 
 _SESSION_TTL_S = 15
 _RENEW_S = 5.0

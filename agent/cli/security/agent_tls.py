@@ -9,12 +9,13 @@ from fnmatch import fnmatchcase
 
 import click
 
-from agent.cli.common.client import Api, CallFailed, Json, connect, segment
+from agent.cli.common.client import Api, CallFailed, Json, connect
 from agent.cli.common.flags import GoCommand, GoGroup, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table
 from agent.cli.security.revocations import warn_of_valid_certificates
 from agent.cli.service_mesh.ca_roots import retire_roots
 from agent.cli.setup.invitation import create_credential, join_command, shares_credential
+from agent.common.http.api_basics import segment
 from mesh.model.agent_tls import datacenter_pattern
 from mesh.names import fold, is_datacenter_name
 

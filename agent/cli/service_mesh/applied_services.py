@@ -6,10 +6,11 @@ from typing import Any, Final, cast
 
 import click
 
-from agent.cli.common.client import Api, Json, print_warnings, segment, setting
+from agent.cli.common.client import Api, Json, print_warnings, setting
 from agent.cli.common.output import printable
 from agent.cli.local.services import id_of
 from agent.common.definitions import SIDECAR_SUFFIX, ServiceDefinition, service_definition
+from agent.common.http.api_basics import segment
 from agent.common.parsing.notices import collect_warnings
 from mesh.model.folders import FOLDER_KEY, NOT_CREATED, mark_of
 

@@ -14,11 +14,12 @@ import click
 import msgspec
 from msgspec.structs import replace
 
-from agent.cli.common.client import Api, CallFailed, ErrorResponse, connect, segment
+from agent.cli.common.client import Api, CallFailed, ErrorResponse, connect
 from agent.cli.common.flags import Duration, FreeCommand, format_flag, namespaced_api_flags
 from agent.cli.common.output import printable
 from agent.cli.common.propagation import wait_for_proxies, waits_for_proxies
 from agent.cli.common.signals import end_by_signals
+from agent.common.http.api_basics import segment
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
 from mesh.model.canary import CanarySpec, Rollout, RolloutState, RolloutStep
 from mesh.model.duration import format_duration

@@ -4,7 +4,7 @@ from typing import cast
 
 import click
 
-from agent.cli.common.client import Api, Json, connect, print_warnings, segment
+from agent.cli.common.client import Api, Json, connect, print_warnings
 from agent.cli.common.flags import GoGroup, api_flags, format_flag, json_only_flag
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write
@@ -14,6 +14,7 @@ from agent.cli.common.value_file import read_document
 from agent.common.config.documents import Origin
 from agent.common.config.values import RawDefinition
 from agent.common.definitions import configured_entries
+from agent.common.http.api_basics import segment
 from agent.common.parsing.notices import collect_warnings
 from mesh.errors import ConfigError
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry

@@ -5,7 +5,7 @@ import shlex
 import click
 
 from agent.cli.common import client
-from agent.cli.common.client import Api, Json, segment
+from agent.cli.common.client import Api, Json
 from agent.cli.common.flags import GoGroup, api_flags, json_only_flag
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_json
@@ -18,6 +18,7 @@ from agent.cli.security.revocations import warn_of_outage_limits
 from agent.cli.service_mesh.ca_roots import csr, import_chain, retire
 from agent.cli.service_mesh.envoy import envoy
 from agent.cli.service_mesh.outage_tolerance import CONFIGURATION, has_outage_tolerance, outage_tolerance
+from agent.common.http.api_basics import segment
 
 
 @click.group(cls=GoGroup)

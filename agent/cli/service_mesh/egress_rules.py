@@ -7,9 +7,10 @@ from typing import Any, Final, cast
 
 import click
 
-from agent.cli.common.client import Api, segment
+from agent.cli.common.client import Api
 from agent.cli.common.output import printable
 from agent.common.definitions.resources import read_resources
+from agent.common.http.api_basics import segment
 from mesh.effective.workload import MESH_ENTRY, workload_config
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.learning import scopes_for

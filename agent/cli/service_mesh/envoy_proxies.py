@@ -4,8 +4,9 @@ from typing import Any, cast
 
 import click
 
-from agent.cli.common.client import Api, Json, segment
+from agent.cli.common.client import Api, Json
 from agent.cli.service_mesh.envoy_addresses import flag_address, is_bindable
+from agent.common.http.api_basics import segment
 from agent.system.net.addresses import join_address
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, SIDECAR_KIND, TERMINATING_KIND
 from mesh.model.owners import OWNER

@@ -7,12 +7,13 @@ from typing import Any, cast
 
 import click
 
-from agent.cli.common.client import Api, Json, connect, segment
+from agent.cli.common.client import Api, Json, connect
 from agent.cli.common.flags import FreeCommand, Pair, namespaced_api_flags
 from agent.cli.common.gateway_trust import active_fingerprint
 from agent.cli.common.output import printable
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.common.repeats import note_kept, reset_flag
+from agent.common.http.api_basics import segment
 from agent.system.net.addresses import join_address, split_address
 from mesh.gateways.default_labels import default_labels
 from mesh.gateways.reports import CHECK_NAME, report_of_json

@@ -7,7 +7,7 @@ from typing import Any, cast
 import click
 import httpx
 
-from agent.cli.common.client import Api, CallFailed, Json, connect, print_warnings, segment
+from agent.cli.common.client import Api, CallFailed, Json, connect, print_warnings
 from agent.cli.common.flags import GoCommand, GoGroup, Pair, api_flags, format_flag
 from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.local_writes import note_local_write, secondaries, warn_of_secondary
@@ -17,10 +17,10 @@ from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.common.value_file import read_document, read_value
 from agent.cli.service_mesh.dry_run_view import DEFAULT_SINCE, changed_edges, days_flag, print_report
 from agent.cli.service_mesh.learning import learn, suggest
+from agent.common.http.api_basics import segment
 from mesh.errors import Code, format_count
-from mesh.model.intention import peer_source
+from mesh.model.intention import IMPLIED_KEY, peer_source
 from mesh.model.intention_authors import OPERATOR
-from mesh.model.neighbours import IMPLIED_KEY
 from mesh.model.pairs import RETENTION_DAYS
 from mesh.model.users import is_user_name
 

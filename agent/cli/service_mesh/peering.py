@@ -5,10 +5,11 @@ from typing import cast
 
 import click
 
-from agent.cli.common.client import Json, connect, segment
+from agent.cli.common.client import Json, connect
 from agent.cli.common.flags import GoCommand, GoGroup, Pair, api_flags, format_flag
 from agent.cli.common.output import print_columns, print_json, print_table, printable
 from agent.cli.common.propagation import waits_for_proxies
+from agent.common.http.api_basics import segment
 
 _name_flag = click.option("-name", required=True, help="This cluster's name for the peer.")
 _meta_flag = click.option("-meta", type=Pair(), multiple=True, help="Metadata of the peering. May be repeated.")

@@ -9,7 +9,7 @@ from urllib.parse import quote
 import click
 import msgspec
 
-from agent.cli.common.client import Api, CallFailed, ErrorResponse, Json, connect, print_warnings, segment, setting
+from agent.cli.common.client import Api, CallFailed, ErrorResponse, Json, connect, print_warnings, setting
 from agent.cli.common.flags import FreeCommand, format_flag, namespaced_api_flags
 from agent.cli.common.folder_id import ID_FILE, folder_id, new_folder_id
 from agent.cli.common.known_services import warn_unknown
@@ -36,6 +36,7 @@ from agent.cli.service_mesh.explanation_view import (
 from agent.cli.service_mesh.synced_services import delete_synced
 from agent.common.definitions.access_faults import NOT_DROPPED
 from agent.common.definitions.resources import Reading, name_of, read_resources
+from agent.common.http.api_basics import segment
 from agent.common.http.api_client import is_filtered
 from agent.interfaces.analysis.checks.outdated import Outdated
 from mesh.authz.expectations import Expectation

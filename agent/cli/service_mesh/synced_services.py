@@ -4,7 +4,8 @@ from typing import Any, cast
 
 import click
 
-from agent.cli.common.client import Api, segment
+from agent.cli.common.client import Api
+from agent.common.http.api_basics import segment
 from mesh.kubernetes.catalog import CLUSTER_KEY, KUBERNETES, SYNC_KEY
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 

@@ -8,6 +8,7 @@ from agent.cli.common.installation import CONFIG_DIR, DATA_DIR
 from mesh.gateways import sites
 from mesh.model.check import DEFAULT_CHECK_SUFFIX
 from mesh.model.destinations import split_label
+from mesh.model.sites import REDIRECT_PREFIX, SITE_PREFIX
 from mesh.proxy_settings import ProxySettings
 
 Settings = dict[str, Any]
@@ -104,7 +105,7 @@ def lets_encrypt(name: str, email: str) -> Settings:
 
 def site_name(host: str) -> str:
     """Return the name of a host name's ListenerSet, route, Secret and Certificate."""
-    return sites.SITE_PREFIX + host
+    return SITE_PREFIX + host
 
 
 def site(
@@ -118,9 +119,7 @@ def site(
     return [
         _resource(_GATEWAY_API, "ListenerSet", name, spec=sites.listeners_spec(host, gateway_name)),
         _resource(_GATEWAY_API, "HTTPRoute", name, spec=sites.route_spec(host, backends)),
-        _resource(
-            _GATEWAY_API, "HTTPRoute", sites.REDIRECT_PREFIX + host, spec=sites.redirect_spec(host, gateway_name)
-        ),
+        _resource(_GATEWAY_API, "HTTPRoute", REDIRECT_PREFIX + host, spec=sites.redirect_spec(host, gateway_name)),
     ]
 
 

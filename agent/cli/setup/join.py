@@ -7,9 +7,10 @@ from pathlib import Path
 
 import click
 
-from agent.cli.common.client import CallFailed, ErrorResponse, connect, segment
+from agent.cli.common.client import CallFailed, ErrorResponse, connect
 from agent.cli.common.flags import FreeCommand, api_flags
 from agent.cli.common.input_errors import input_errors
+from agent.common.http.api_basics import segment
 from agent.common.parsing.secret_files import parse_secret, read_secret
 
 # Also a truncated token, but not a host name such as mesh1.server.example.com.

@@ -5,11 +5,12 @@ from functools import partial
 
 import click
 
-from agent.cli.common.client import Api, CallFailed, connect, segment
+from agent.cli.common.client import Api, CallFailed, connect
 from agent.cli.common.output import printable
 from agent.cli.setup import intentions
 from agent.cli.setup.changes import Changes
 from agent.cli.setup.removals import Removal, is_outage, postpone
+from agent.common.http.api_basics import segment
 
 
 def tidy(changes: Changes, api: Api, removal: Removal) -> None:

@@ -7,12 +7,13 @@ from typing import Final
 
 import click
 
-from agent.cli.common.client import Api, CallFailed, Json, connect, segment
+from agent.cli.common.client import Api, CallFailed, Json, connect
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.security.revocations import warn_of_valid_certificates
 from agent.cli.setup.changes import Changes, transaction
+from agent.common.http.api_basics import segment
 from mesh.acl.owners import is_service
 from mesh.errors import Refused
 from mesh.model.remotes import SIDECAR_SUFFIX

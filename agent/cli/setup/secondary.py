@@ -10,7 +10,7 @@ from typing import Any, Final
 import click
 from msgspec.structs import replace
 
-from agent.cli.common.client import Api, segment
+from agent.cli.common.client import Api
 from agent.cli.common.installation import DATA_DIR, stored_token
 from agent.cli.operations.primary import set_primary
 from agent.cli.operations.replication import REPLICATION, print_plan
@@ -22,6 +22,7 @@ from agent.cli.setup.contents import Settings
 from agent.cluster.ca.agent_certificate import load_identity
 from agent.cluster.joining import parse_join_token
 from agent.common.config.values import Ports
+from agent.common.http.api_basics import segment
 from agent.common.rpc.calls import FederateCall, FederateResponse
 from agent.system.cluster_time import APART_S_MIN, describe_offset
 from agent.system.net.addresses import join_address

@@ -12,7 +12,7 @@ from typing import Any, Final
 import click
 from msgspec.structs import replace
 
-from agent.cli.common.client import Api, CallFailed, connect, segment
+from agent.cli.common.client import Api, CallFailed, connect
 from agent.cli.common.flags import FreeCommand, GoCommand, GoGroup, Pair, api_flags
 from agent.cli.common.installation import CONFIG_DIR
 from agent.cli.common.propagation import waits_for_proxies
@@ -24,6 +24,7 @@ from agent.cli.setup.removals import Removal
 from agent.cli.setup.root_process import start_root_process
 from agent.cli.setup.unit_source_ip import choose_source_ip
 from agent.common.config.documents import read_file
+from agent.common.http.api_basics import segment
 from agent.integrations.workloads.units.drop_ins import read_definitions
 from mesh.errors import Refused
 from mesh.model.config_entry import GENERAL_KINDS

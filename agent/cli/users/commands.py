@@ -9,7 +9,7 @@ from typing import Any, Final
 
 import click
 
-from agent.cli.common.client import Api, CallFailed, Json, connect, segment
+from agent.cli.common.client import Api, CallFailed, Json, connect
 from agent.cli.common.flags import Duration, FreeCommand, GoGroup, Pair, api_flags, format_flag
 from agent.cli.common.gateway_trust import active_fingerprint
 from agent.cli.common.known_services import warn_unknown
@@ -22,6 +22,7 @@ from agent.cli.setup.changes import Changes, dry_run_flag, transaction
 from agent.cli.users import lifetimes
 from agent.cli.users.jobs import GITHUB, GITLAB, METHOD_PREFIX, Job, admit_job
 from agent.cli.users.port import GATEWAY_NAME, find_port, grant_port
+from agent.common.http.api_basics import segment
 from agent.system.net.addresses import join_address, split_address
 from mesh.errors import Refused
 from mesh.model.catalog import SIDECAR_KIND

@@ -3,9 +3,10 @@
 from functools import partial
 from typing import Any, Final
 
-from agent.cli.common.client import Api, Json, segment
+from agent.cli.common.client import Api, Json
 from agent.cli.service_mesh.gateway import MESH_PORT
 from agent.cli.setup.changes import Changes
+from agent.common.http.api_basics import segment
 from agent.system.net.addresses import join_address
 from mesh.errors import Refused
 from mesh.model.catalog import MESH_GATEWAY_KIND

@@ -12,7 +12,8 @@ from msgspec.structs import replace
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.secrets import HIDDEN
 from mesh.acl.usage import Recording
-from mesh.authz.observed import OVERFLOW_PATH, ObservedListener, merge_listeners
+from mesh.authz.edges import ObservedListener
+from mesh.authz.observed import OVERFLOW_PATH, merge_listeners
 from mesh.proxy.outdated import NodeOutdated
 from mesh.proxy.target_report import TargetReport
 from mesh.traffic_metrics.routes import GRPC, OTHER, RouteCounts, RouteKey, sum_routes

@@ -12,9 +12,9 @@ from agent.common.config.values import Limits
 from agent.common.rpc.calls import ApplyCall, Call, ReadCall, RenewSessionCall
 from agent.common.telemetry import Metrics
 from mesh.errors import Overloaded, Throttled
+from mesh.filters.rate_limit import RateLimit
 from mesh.model.command import AuditReport, CoordinatesUpdate
 from mesh.proxy.rate_limit import TokenBucket
-from mesh.traffic.policy import RateLimit
 
 _LOG = logging.getLogger("mesh.limits")
 

@@ -8,7 +8,8 @@ import msgspec
 
 from agent.common.config.documents import Document, Keys, Origin, indentation_hint
 from agent.common.config.flags import FLAGS
-from agent.common.config.keys import KEYS, Key
+from agent.common.config.key_types import Key
+from agent.common.config.keys import KEYS
 from agent.common.config.unsupported import unsupported_message
 from agent.common.config.values import PORT_OFF, RawDefinition
 from agent.common.parsing.notices import is_lenient, notice, reject_or_warn

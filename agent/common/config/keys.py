@@ -3,8 +3,7 @@
 from msgspec.structs import replace
 
 from agent.common.config.gossip_keys import gossip_keys
-from agent.common.config.key_types import Key as Key
-from agent.common.config.key_types import Kind as Kind
+from agent.common.config.key_types import Key
 
 WRITE_BYTES_MAX = (4 << 20) - (64 << 10)  # a value and its key must fit in one Raft log entry
 

@@ -13,7 +13,8 @@ from msgspec.structs import astuple, replace
 from agent.common.config.changes import is_reloaded
 from agent.common.config.documents import FORMATS
 from agent.common.config.flags import FLAGS
-from agent.common.config.keys import KEYS, Key
+from agent.common.config.key_types import Key
+from agent.common.config.keys import KEYS
 from agent.common.config.unsupported import ENTERPRISE, NOT_SUPPORTED_YET
 from agent.common.config.values import AgentConfig
 from mesh.model.duration import format_duration

@@ -5,14 +5,16 @@ from typing import Final
 from urllib.parse import unquote
 
 from agent.common.http.errors import error_response
+from agent.common.http.messages import ApiRequest, ApiResponse, text_response
 from agent.common.http.params import ENTERPRISE_HEADERS, check_cache_control, params_of
 from agent.common.http.policy import host_allowed, is_published, origin_allowed
 from agent.common.http.rendering import accepts_gzip, not_found, redirect_response
-from agent.common.http.request import ApiRequest, ApiResponse, Route, text_response
+from agent.common.http.request import Route
 from agent.common.http.router import Router
 from agent.common.http.settings import HttpSettings
 from mesh.errors import MeshError
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead
 from mesh.model.acl import ANONYMOUS_SECRET
 
 _READING: Final = ("GET", "HEAD", "OPTIONS")

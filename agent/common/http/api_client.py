@@ -11,8 +11,7 @@ from typing import Final, Generic, TypeVar
 import httpx
 import msgspec
 
-from agent.common.http.api_basics import UNCACHED
-from agent.common.http.api_basics import ApiError as ApiError
+from agent.common.http.api_basics import UNCACHED, ApiError
 from agent.common.parsing.error_texts import code_of_response, position_of_response
 from agent.system.net.reasons import short_reason
 from agent.system.progress import move_on_unless_starved

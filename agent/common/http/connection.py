@@ -16,11 +16,11 @@ from agent.common.http.arrivals import PollResult, Rest
 from agent.common.http.client_stream import ClientStream
 from agent.common.http.deadlines import Deadline
 from agent.common.http.large_body import LargeBody
-from agent.common.http.messages import Sent
+from agent.common.http.messages import JSON_TYPE, ApiRequest, ApiResponse, Reply, Send, Sent, text_response
 from agent.common.http.promises import Promise
 from agent.common.http.rendering import GZIP_BYTES_MIN, GZIP_IN_THREAD_BYTES, Rendered, compressed, render
 from agent.common.http.replies import begin, finish
-from agent.common.http.request import JSON_TYPE, ApiRequest, ApiResponse, Reply, Route, Send, text_response
+from agent.common.http.request import Route
 from agent.common.http.request_metrics import RequestMetrics
 from agent.common.http.router import Router
 from agent.common.http.settings import HttpSettings

@@ -3,8 +3,7 @@
 Consul returns 500 with the bare message for most errors from servers, and its clients match on these messages.
 """
 
-from agent.common.http.messages import TextHeaders
-from agent.common.http.request import ApiResponse, text_response
+from agent.common.http.messages import ApiResponse, TextHeaders, text_response
 from agent.common.parsing.strict_json import MalformedJson
 from mesh.errors import (
     CODE_HEADER,

@@ -16,7 +16,7 @@ from agent.common.http.params import Params
 from agent.common.parsing.strict_json import DOCUMENT_VALUES_MAX, decode
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.errors import Code, InvalidRequest, MeshError, Refused, UnknownDatacenter
-from mesh.http.head import Headers
+from mesh.http.fields import Headers
 from mesh.model.command import CommandResult, Rejected
 from mesh.model.query import Consistency, ReadMeta, ReadOptions
 

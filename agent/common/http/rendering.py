@@ -7,10 +7,10 @@ from urllib.parse import quote
 
 import msgspec
 
-from agent.common.http.request import JSON_TYPE, ApiResponse, text_response
+from agent.common.http.messages import JSON_TYPE, ApiResponse, text_response
 from mesh.errors import CODE_HEADER, Code
-from mesh.http.fields import http_date, tokens
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import Headers, http_date, tokens
+from mesh.http.head import RequestHead
 
 GZIP_BYTES_MIN = 1024  # smaller responses fit in one packet anyway
 GZIP_IN_THREAD_BYTES = 256 * 1024  # a larger body is compressed and sent in slices

@@ -3,7 +3,7 @@
 import logging
 
 from agent.common.http.errors import error_response
-from agent.common.http.request import ApiRequest, ApiResponse, Handler, Reply, text_response
+from agent.common.http.messages import ApiRequest, ApiResponse, Handler, Reply, text_response
 from agent.common.http.shown import loggable_target
 from agent.common.parsing.strict_json import MalformedJson
 from mesh.errors import MeshError, PermissionDenied, UnknownToken

@@ -10,20 +10,16 @@ from typing import IO, Literal
 
 import msgspec
 
-from agent.common.http.messages import EFFECTIVE_CONSISTENCY as EFFECTIVE_CONSISTENCY
-from agent.common.http.messages import FILTERED_HEADER as FILTERED_HEADER
-from agent.common.http.messages import JSON_TYPE as JSON_TYPE
-from agent.common.http.messages import TEXT_TYPE as TEXT_TYPE
+from agent.common.http.messages import (
+    FILTERED_HEADER,
+    JSON_TYPE,
+    TEXT_TYPE,
+)
 from agent.common.http.messages import ApiRequest as ApiRequest
 from agent.common.http.messages import ApiResponse as ApiResponse
 from agent.common.http.messages import Handler as Handler
 from agent.common.http.messages import Reply as Reply
-from agent.common.http.messages import Send as Send
-from agent.common.http.messages import empty_response as empty_response
-from agent.common.http.messages import index_header as index_header
 from agent.common.http.messages import json_response as json_response
-from agent.common.http.messages import query_headers as query_headers
-from agent.common.http.messages import require_applied as require_applied
 from agent.common.http.messages import text_response as text_response
 from agent.common.http.permission import Permission, Precheck
 

@@ -4,7 +4,8 @@ from functools import lru_cache
 
 from agent.common.http.messages import ApiResponse, TextHeaders
 from agent.common.http.rendering import Rendered
-from mesh.http.head import Headers, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import ResponseHead
 from mesh.http.send import response_bytes
 
 _END = b"\r\n"

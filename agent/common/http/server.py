@@ -25,11 +25,12 @@ import trio
 from agent.common.http.client_stream import ClientStream, TlsStream
 from agent.common.http.connection import HttpConnection
 from agent.common.http.errors import error_response
+from agent.common.http.messages import ApiRequest
 from agent.common.http.params import params_of
 from agent.common.http.relayed import relayed_client
 from agent.common.http.rendering import not_found
 from agent.common.http.replies import begin, finish
-from agent.common.http.request import ApiRequest, Route
+from agent.common.http.request import Route
 from agent.common.http.request_metrics import RequestMetrics
 from agent.common.http.router import Router
 from agent.common.http.settings import HttpSettings

@@ -10,7 +10,8 @@ from agent.common.http.messages import ApiResponse
 from agent.common.http.params import WAIT_S_DEFAULT, WAIT_S_MAX
 from agent.common.http.rendering import encode_headers
 from agent.common.http.response_heads import ResponseHeadEncoder
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead
 
 Audit: TypeAlias = Callable[[RequestHead, str, str, ApiResponse], None]
 """A callback for each response. Its arguments are the request head, the token, the client address and the response."""

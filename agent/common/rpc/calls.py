@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from mesh.acl.usage import UsageRecord
 from mesh.agent_levels import OlderAgents
-from mesh.authz.observed import ObservedListener
+from mesh.authz.edges import ObservedListener
 from mesh.coordinate import Coordinate
 from mesh.errors import ProtocolError
 from mesh.gossip.events import UserEventReceived

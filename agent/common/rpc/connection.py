@@ -18,10 +18,10 @@ from agent.common.rpc.frames import (
     receive_exactly,
 )
 from agent.common.rpc.port_tls import Dialled
-from agent.common.rpc.tls_stream import TlsStream
 from agent.system.net.addresses import Address, join_address
 from agent.system.net.reasons import reason_of
 from agent.system.net.spare_descriptors import KEPT_BY_RPC, is_out_of_descriptors, with_spares
+from agent.system.net.tls_stream import TlsStream
 from mesh.errors import InvalidIdentity, MeshError, ProtocolError, Unreachable
 
 CONNECT_DEADLINE_S = 5.0

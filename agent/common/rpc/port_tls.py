@@ -18,10 +18,10 @@ from typing import Final, NamedTuple
 
 from agent.common.rpc.caller import UNKNOWN, Caller
 from agent.common.rpc.frames import Purpose
-from agent.common.rpc.tls_stream import PeerCertificate
 from agent.system.memory_files import load_key_pair
 from agent.system.net.addresses import Address
 from agent.system.net.key_exchange import quick_curve
+from agent.system.net.tls_stream import PeerCertificate
 from mesh.ca.agents import AgentIdentity, is_signed_by, is_workload, load_pem, pin_of, read_agent
 from mesh.ca.svid import load_certificate
 from mesh.errors import ConfigError, InvalidIdentity

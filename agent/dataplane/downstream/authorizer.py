@@ -12,7 +12,8 @@ from agent.dataplane.telemetry.metrics import ListenerMetrics, Sample
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.system.logs.repeats import RepeatedLog
 from mesh.authz import SourceRule, Verdict
-from mesh.authz.observed import EdgeTable, ObservedCall, ObservedListener
+from mesh.authz.edges import ObservedListener
+from mesh.authz.observed import EdgeTable, ObservedCall
 from mesh.authz.rules import reads_addresses
 from mesh.filters.access import INVALID_JWT, AccessControl, jwt_of, tested_claims, with_origin
 from mesh.filters.base import Call

@@ -14,7 +14,8 @@ from agent.dataplane.telemetry.mirrors import SideRequests
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.filters.base import CALLOUT_BYTES_MAX, Call, Outcome, Pending
 from mesh.filters.mirror.filter import MirrorCaller
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.proxy.client_cert_header import HEADER
 from mesh.proxy.http_exchange import Exchange, Plan
 

@@ -15,7 +15,7 @@ from agent.dataplane.tls.identity import NO_EXPIRY, SidecarIdentity
 from agent.dataplane.tls.sniffer import Outcome, Sniffer
 from mesh.client_hello import ClientHello
 from mesh.errors import InvalidIdentity
-from mesh.proxy.client_cert import ClientCertField, element
+from mesh.proxy.client_cert import element
 from mesh.proxy.handshake_failures import CLIENT_CERTIFICATE
 from mesh.proxy.permissive import is_mesh_tls
 from mesh.proxy.pool import may_multiplex
@@ -26,6 +26,7 @@ from mesh.proxy.port_selection import (
     multiplexing_protocol,
     relay_protocol,
 )
+from mesh.proxy_settings import ClientCertField
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.proxyconfig.open_calls import has_lost_login, meets_mtls
 

@@ -4,7 +4,7 @@ from agent.dataplane.downstream.http1_session import HEAD_TIMEOUT_S, Http1Sessio
 from agent.dataplane.downstream.http2_session import Http2Session
 from agent.dataplane.downstream.http_accepted import HttpAccepted, Session
 from agent.dataplane.downstream.multiplexed_session import MultiplexedSession
-from mesh.http.path import PathPolicy
+from mesh.http.path_policy import PathPolicy
 from mesh.http2.frames import PREFACE
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.port_selection import selects_multiplexing

@@ -7,7 +7,7 @@ from typing import Final
 from agent.dataplane.downstream.http_accepted import KEEP_ALIVE_TIMEOUT_S, HttpAccepted, Session, with_setting
 from mesh.http.h1 import END, Rejected, RequestEvent, ServerConnection, Trailers
 from mesh.http.head import TUNNEL, RequestHead
-from mesh.http.path import PathPolicy
+from mesh.http.path_policy import PathPolicy
 from mesh.proxy.http_exchange import HALF_CLOSE_S, Exchange
 from mesh.proxy.interfaces import Caller
 from mesh.proxy.relay import Relay

@@ -7,8 +7,10 @@ from agent.dataplane.downstream.withheld_replies import UnreachedCall, WithheldR
 from agent.dataplane.io.connection import WRITE_BYTES_LOW
 from agent.dataplane.io.http2_streams import Link, StreamEnd
 from mesh.http.events import Rejected
-from mesh.http.head import Headers, RequestHead, ResponseHead
-from mesh.http.path import PathPolicy
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
+from mesh.http.path_policy import PathPolicy
+from mesh.http.writers import ResponseWriter
 from mesh.http2.frames import CANCEL, FRAME_BYTES, FRAME_BYTES_MAX, HTTP_1_1_REQUIRED, INTERNAL_ERROR
 from mesh.http2.multiplexer import EDGE_STREAMS_MAX, INFORMATIONAL_MAX, STREAMS_MAX, ServerMultiplexer
 from mesh.http2.streams import NOT_RESET, Delivery, Stream
@@ -23,7 +25,7 @@ from mesh.proxy.grpc_status import (
     is_grpc,
 )
 from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.interfaces import Caller, ResponseWriter
+from mesh.proxy.interfaces import Caller
 from mesh.proxy.relay import Relay
 from mesh.proxy.replies import CONNECT_FAILED, DENIED, REVOKED_DETAILS
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S

@@ -15,7 +15,7 @@ from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from mesh.http.events import Rejected
 from mesh.http.head import RequestHead
-from mesh.http.path import PathPolicy
+from mesh.http.path_policy import PathPolicy
 from mesh.http.receiver import HEADERS_MAX
 from mesh.proxy.capacity import KEEP_ALIVE_LOAD
 from mesh.proxy.forwarded import Peer

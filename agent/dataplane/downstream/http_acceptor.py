@@ -37,7 +37,8 @@ from mesh.filters.error_pages import ErrorPages
 from mesh.filters.forwarding.forwarder import ForwardingContext
 from mesh.filters.module import EarlyRoute
 from mesh.http.events import Rejected
-from mesh.http.head import WEBSOCKET, Headers, RequestHead
+from mesh.http.fields import Headers
+from mesh.http.head import WEBSOCKET, RequestHead
 from mesh.http.path import DEFAULT_POLICY
 from mesh.http.receive_request import continues_as_http
 from mesh.http.receiver import HEAD_BYTES_MAX, HEADERS_MAX

@@ -8,10 +8,10 @@ from agent.dataplane.downstream.http_accepted import HttpAccepted, with_setting
 from agent.dataplane.io.connection import NEVER
 from mesh.http.h1 import END, Rejected, RequestEvent, ServerConnection, Trailers
 from mesh.http.head import RequestHead
-from mesh.http.path import PathPolicy
+from mesh.http.path_policy import PathPolicy
+from mesh.http.writers import ResponseWriter
 from mesh.http2.frames import CANCEL, REFUSED_STREAM
 from mesh.http2.streams import NOT_RESET, Delivery, Stream
-from mesh.proxy.interfaces import ResponseWriter
 
 UNFINISHED_HEADS_BYTES_MAX: Final = 1024 * 1024  # of one connection; they are held before authorization
 

@@ -6,8 +6,8 @@ from typing import Final
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.downstream.stats import ListenerStats
-from mesh.http.fields import HeaderNames
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import HeaderNames, Headers
+from mesh.http.head import RequestHead
 from mesh.proxy.client_cert_header import Edit, compile_edit, remove_header
 from mesh.proxy.grpc_call import CONNECT_TIMEOUT, EXPECTED_TIMEOUT, TIMEOUT, deadline_s
 from mesh.proxy.grpc_status import is_grpc

@@ -19,8 +19,8 @@ from mesh.filters.client_rate_limit.filter import ClientBuckets, ClientRateLimit
 from mesh.filters.forwarding.forwarder import ForwardingContext, RouteForwarder
 from mesh.filters.headers.edits import EditContext
 from mesh.filters.session_persistence.filter import Sessions, endpoint_token
-from mesh.http.fields import HeaderNames, first_value, http_date
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import HeaderNames, Headers, first_value, http_date
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.proxy.access_log.times import milliseconds
 from mesh.proxy.forwarded import without_internal
 from mesh.proxy.host_counts import Row, no_rows

@@ -14,6 +14,7 @@ from agent.dataplane.upstream.peer_group import PeerGroup
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.upstream.transport import ExternalTls, MutualTls, PlainTransport, Transport
 from mesh.filters.client_rate_limit.filter import ClientBuckets
+from mesh.filters.rate_limit import RateLimit
 from mesh.http.head import RequestHead
 from mesh.proxy.connection_auth import authenticates_connection
 from mesh.proxy.dialed_calls import has_rule, is_probe, keeps_probe
@@ -35,7 +36,7 @@ from mesh.proxy.route_matching import Router, compile_routes
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxy.sni_index import SniIndex
 from mesh.proxyconfig.listener import NO_TARGET, ListenerConfig, Metadata
-from mesh.traffic.policy import PoolPolicy, RateLimit
+from mesh.traffic.policy import PoolPolicy
 from mesh.traffic.route import RouteTable
 from mesh.traffic.tcp_route import TcpRule, needs_server_name, rule_for
 

@@ -5,7 +5,7 @@ from typing import Final
 
 from agent.dataplane.io.connection import NEVER, WRITE_BYTES_LOW, Connection
 from agent.dataplane.io.stalled_streams import StreamHolder
-from mesh.http.head import Headers
+from mesh.http.fields import Headers
 from mesh.http2.frames import ENHANCE_YOUR_CALM
 from mesh.http2.receiver import Receiver
 from mesh.http2.sender import OUT_BYTES_FAST, OUT_BYTES_MAX

@@ -15,7 +15,7 @@ from agent.dataplane.io.sockets import BACKLOG, accept, is_to_host_loopback, lis
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from mesh.proxy.capacity import YIELD_LOAD
 from mesh.proxy.host_counts import CONNECTIONS, Row
-from mesh.proxy.resources import ListenerKey
+from mesh.proxy.sidecar_config import ListenerKey
 
 _LOG = logging.getLogger("mesh.dataplane")
 

@@ -12,7 +12,7 @@ from typing import TYPE_CHECKING, Any, Final, cast
 
 from mesh.causes import Cause, Caused, restate
 from mesh.errors import ConfigError
-from mesh.proxy.resources import ListenerKey
+from mesh.proxy.sidecar_config import ListenerKey
 from mesh.source_ip import PROBE_DSCP, REPLY_TTL, REQUEST_TTL
 
 if TYPE_CHECKING:  # the agent uses this module too, and needs no TLS buffers

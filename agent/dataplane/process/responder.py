@@ -55,8 +55,8 @@ from agent.system.sandbox.client import has_lost_helper
 from agent.system.worker_code import own_build, worker_code
 from mesh.errors import ConfigError, LimitExceeded
 from mesh.proxy.description import Refusal
-from mesh.proxy.resources import ListenerKey, apply_change
-from mesh.proxy.sidecar_config import ConfigChange, WorkerConfig
+from mesh.proxy.resources import apply_change
+from mesh.proxy.sidecar_config import ConfigChange, ListenerKey, WorkerConfig
 from mesh.traffic_metrics.memory import Shown
 
 _LOG = logging.getLogger("mesh.dataplane")

@@ -7,7 +7,7 @@ from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import latency_bucket
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.filters.mirror.filter import IN_FLIGHT_MAX, start_mirror
-from mesh.http.head import Headers
+from mesh.http.fields import Headers
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.success import status_class
 

@@ -15,8 +15,7 @@ from typing import Final
 from agent.dataplane.telemetry.otlp import OtlpSender, by_resource
 from agent.dataplane.telemetry.otlp_settings import collector_url
 from agent.dataplane.telemetry.otlp_spans import Span, encode_spans
-from mesh.http.fields import HeaderNames, first_value
-from mesh.http.head import Headers
+from mesh.http.fields import HeaderNames, Headers, first_value
 from mesh.proxy.collector import Resource
 from mesh.proxy.grpc_status import CANCELLED, is_grpc, name_of_status, status_of_call
 from mesh.proxy.http_exchange import Exchange

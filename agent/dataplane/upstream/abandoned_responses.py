@@ -9,7 +9,8 @@ from typing import Final
 
 from agent.dataplane.upstream.channel import HttpChannel
 from agent.dataplane.upstream.multiplexed import MultiplexedStream
-from mesh.http.head import Headers, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import ResponseHead
 from mesh.proxy.interfaces import Attempt
 from mesh.proxy.replies import Reply
 from mesh.proxy.retry import FailureKind

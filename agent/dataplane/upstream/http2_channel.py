@@ -11,14 +11,16 @@ from agent.dataplane.upstream.dialed import Dialed
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.http2_pings import Pinger
 from agent.dataplane.upstream.transport import ExternalTls, MutualTls
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
+from mesh.http.writers import RequestWriter
 from mesh.http2.frames import CANCEL, REFUSED_STREAM, error_name
 from mesh.http2.multiplexer import ClientMultiplexer
 from mesh.http2.streams import NOT_RESET, Delivery, Stream
 from mesh.http2.websocket import as_connect, as_upgrade
 from mesh.proxy.grpc_status import RESOURCE_EXHAUSTED, UNAVAILABLE, status_of_reset
 from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.interfaces import Attempt, Channel, RequestWriter
+from mesh.proxy.interfaces import Attempt, Channel
 from mesh.proxy.pool import IDLE_TIMEOUT_S
 from mesh.proxy.port_selection import selects_http2
 from mesh.proxy.relay import Relay

@@ -15,10 +15,11 @@ from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.http2_channel import ClientStream, Http2Channel, StreamOwner
 from agent.dataplane.upstream.http2_pool import CONNECTIONS_TO_SPREAD, STREAMS_EACH
 from mesh.http.h1 import END, ClientConnection
+from mesh.http.writers import RequestWriter
 from mesh.http2.frames import REFUSED_STREAM
 from mesh.http2.multiplexer import STREAMS_MAX
 from mesh.http2.streams import NOT_RESET, Delivery
-from mesh.proxy.interfaces import Attempt, RequestWriter
+from mesh.proxy.interfaces import Attempt
 from mesh.proxy.pool import is_past_limits
 from mesh.proxy.retry import STREAM_REFUSED, FailureKind
 

@@ -20,8 +20,8 @@ from agent.dataplane.upstream.multiplexed import REQUEST_BYTES_MAX, MultiplexedS
 from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
 from agent.dataplane.upstream.target_base import TargetBase
 from mesh.filters.session_persistence.filter import endpoint_token
-from mesh.http.fields import first_value
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers, first_value
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.model.owners import AUDITED
 from mesh.proxy.attempts import UpstreamAttempt
 from mesh.proxy.balancing import Balancer, PeakEwma, make_balancer

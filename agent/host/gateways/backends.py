@@ -5,8 +5,7 @@ from typing import cast
 
 import trio
 
-from agent.host.sidecars.inputs import ClusterInputs
-from agent.host.sidecars.registered import health_of
+from agent.host.sidecars.inputs import ClusterInputs, health_of
 from agent.host.sidecars.scopes import lookup_scopes
 from agent.system.turn import Turn
 from mesh.effective.config import EffectiveConfig

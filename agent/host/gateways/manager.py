@@ -25,9 +25,9 @@ from agent.system.polling import poll_until
 from agent.system.ticks import poll_on_ticks
 from mesh.errors import ConfigError
 from mesh.gateways.compiler import GatewayCompiler
-from mesh.gateways.sites import REDIRECT_PREFIX, SITE_PREFIX
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, TERMINATING_KIND, Service
 from mesh.model.config_entry import RESOURCE
+from mesh.model.sites import REDIRECT_PREFIX, SITE_PREFIX
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.sync_status import SyncState

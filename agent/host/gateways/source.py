@@ -24,9 +24,9 @@ from agent.host.gateways.user_api import UserApiServers
 from agent.host.services.local_state import LocalState
 from agent.host.sidecars.certificates import SidecarCertificates
 from agent.host.sidecars.external_proxies import ExternalProxies
-from agent.host.sidecars.inputs import ClusterInputs
+from agent.host.sidecars.inputs import MESH_SERVICES, ClusterInputs
 from agent.host.sidecars.local_instances import LocalInstances
-from agent.host.sidecars.registered import MESH_SERVICES, calls_of
+from agent.host.sidecars.registered import calls_of
 from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.host.sidecars.scopes import sidecar_scopes
 from agent.host.sidecars.tracing import Tracing

@@ -11,8 +11,9 @@ from msgspec.structs import replace
 
 from agent.host.services.local_files import StoredService
 from mesh.acl.authorizer import AclAuthorizer
-from mesh.acl.tenants import UNLIMITED, Grant, Tenant
+from mesh.acl.tenants import UNLIMITED, Tenant
 from mesh.errors import InvalidRequest
+from mesh.model.authors import Grant
 from mesh.model.catalog import Service
 from mesh.model.check import Check, CheckDefinition
 from mesh.model.host_workloads import KIND_KEY

@@ -19,9 +19,8 @@ import trio
 
 from agent.system.files import replace_file, sync_folder
 from agent.system.logs.repeats import RepeatedLog
-from mesh.acl.tenants import Grant
 from mesh.errors import StorageFailed
-from mesh.model.authors import Author
+from mesh.model.authors import Author, Grant
 from mesh.model.catalog import Service
 from mesh.model.check import CheckDefinition, CheckStatus
 

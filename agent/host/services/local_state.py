@@ -19,13 +19,13 @@ from agent.host.services.entries import (
     SCRIPTS_DISABLED,
     CheckEntry,
     ServiceEntry,
+    Source,
     check_tenant,
     is_reserved,
     reject_network_namespace,
     service_tenant,
     truncate_output,
 )
-from agent.host.services.entries import Source as Source
 from agent.host.services.local_files import FileChange, LocalFiles, StoredCheck, StoredResult, StoredService
 from agent.host.services.redirected_ports import RedirectedPorts, is_claimed
 from agent.host.services.unit_entries import check_aside, part_aside, yields_id

@@ -6,7 +6,7 @@ from functools import partial
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
 from agent.cluster.state.read_cache import ReadCache
-from agent.host.sidecars.registered import health_of
+from agent.host.sidecars.inputs import health_of
 from mesh.authz import Policy
 from mesh.authz.verdict import Verdict
 from mesh.effective.compiler import ConfigCompiler

@@ -14,8 +14,7 @@ from agent.system.backoff import Backoff
 from agent.system.logs.repeats import OutageLog
 from mesh.causes import Cause, as_caused
 from mesh.errors import Refused, Unreachable
-from mesh.proxy.resources import ListenerKey
-from mesh.proxy.sidecar_config import SidecarConfig, WorkerConfig
+from mesh.proxy.sidecar_config import ListenerKey, SidecarConfig, WorkerConfig
 from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.render import with_rules
 

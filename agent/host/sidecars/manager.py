@@ -74,8 +74,8 @@ from mesh.model.query import (
 )
 from mesh.model.scopes import ANY_LABEL
 from mesh.model.workload_identity import declared_identity
-from mesh.proxy.resources import ListenerKey, bound_keys, collisions, without_listeners
-from mesh.proxy.sidecar_config import HoldConfig, SidecarConfig
+from mesh.proxy.resources import bound_keys, collisions, without_listeners
+from mesh.proxy.sidecar_config import HoldConfig, ListenerKey, SidecarConfig
 from mesh.proxy.sync_status import SyncState
 from mesh.proxyconfig.alternatives import has_alternative
 from mesh.proxyconfig.endpoints import LOOPBACK, has_envoy, ip_address

@@ -8,9 +8,7 @@ from typing import cast
 from msgspec import structs
 
 from agent.host.sidecars.chains import Chains, Outdated
-from agent.host.sidecars.inputs import MESH_SERVICES as MESH_SERVICES
-from agent.host.sidecars.inputs import ClusterInputs
-from agent.host.sidecars.inputs import health_of as health_of
+from agent.host.sidecars.inputs import MESH_SERVICES, ClusterInputs, health_of
 from agent.host.sidecars.remote_reads import MESH_GATEWAYS, NEAREST_DATACENTERS, PEER_SERVICES, REMOTE_CLUSTERS
 from agent.host.sidecars.scopes import sidecar_scopes
 from mesh.authz import callable_services as allowed_services
@@ -36,6 +34,7 @@ from mesh.model.query import (
 )
 from mesh.model.workload_ports import deciding_services
 from mesh.names import fold
+from mesh.proxy_settings import SERVICES_MAX
 from mesh.proxyconfig.endpoints import has_envoy
 from mesh.proxyconfig.exports import collector_labels
 from mesh.proxyconfig.external import egress_of
@@ -54,12 +53,7 @@ from mesh.proxyconfig.plain_names import (
 )
 from mesh.proxyconfig.port_owners import owner_workloads
 from mesh.proxyconfig.upstreams import UpstreamInputs, are_unmeshed
-from mesh.proxyconfig.virtual import (
-    SERVICES_MAX,
-    has_placeholders,
-    preloaded_services_max,
-    virtual_services,
-)
+from mesh.proxyconfig.virtual import has_placeholders, preloaded_services_max, virtual_services
 from mesh.resources.names import labels_of, meta_namespace
 from mesh.resources.token_providers import JWT_PROVIDER
 from mesh.traffic.chain import Chain

@@ -12,8 +12,8 @@ from msgspec.structs import replace
 from agent.cluster.ca.leaves import Leaf
 from agent.cluster.credentials.store import Credentials
 from agent.cluster.jwks.key_sets import KeySets
-from agent.host.sidecars.inputs import MESH_SERVICES, ClusterInputs
-from agent.host.sidecars.registered import USER_LOGINS, Sidecar, calls_of, health_of, intentions_of, virtual_network
+from agent.host.sidecars.inputs import MESH_SERVICES, ClusterInputs, health_of
+from agent.host.sidecars.registered import USER_LOGINS, Sidecar, calls_of, intentions_of, virtual_network
 from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from agent.system.subscribers import Subscribers
 from mesh.ca.leaf import stated_in

@@ -7,11 +7,10 @@ from urllib.parse import urlencode
 import msgspec
 import trio
 
-from agent.host.checks.types.commands import run_command
-from agent.host.checks.types.result import Tail
 from agent.host.checks.types.runs import CheckRuns
 from agent.host.watches.definition import WatchDefinition
 from agent.host.watches.views import Progress, Update
+from agent.system.commands import Tail, run_command
 from agent.system.variables import variables_for_child
 
 _LOG = logging.getLogger("mesh.watches")

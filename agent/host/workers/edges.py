@@ -18,7 +18,8 @@ from agent.host.workers.external_traffic import ExternalTraffic
 from agent.host.workers.place import Worker
 from agent.system.backoff import Backoff
 from agent.system.error_isolation import recent_errors
-from mesh.authz.observed import MINUTES, ObservedListener, busiest_first, merge_listeners
+from mesh.authz.edges import ObservedListener
+from mesh.authz.observed import MINUTES, busiest_first, merge_listeners
 from mesh.errors import LimitExceeded, MeshError, Unreachable
 from mesh.proxy.outdated import NodeOutdated, OutdatedRequest
 from mesh.proxy.sync_status import ProxySync

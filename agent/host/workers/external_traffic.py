@@ -11,7 +11,8 @@ from agent.dataplane.telemetry.istio_counts import IstioCounts
 from agent.dataplane.telemetry.metrics import TargetMetrics, counts_of, details_of, latency_bucket
 from agent.dataplane.telemetry.routes import RouteTable
 from agent.dataplane.telemetry.taps import Taps
-from mesh.authz.observed import EdgeTable, ObservedCall, ObservedListener
+from mesh.authz.edges import ObservedListener
+from mesh.authz.observed import EdgeTable, ObservedCall
 from mesh.names import ServiceRef
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy.target_report import TargetDetails, TargetReport, Unfinished, group_unfinished

@@ -36,10 +36,10 @@ from agent.host.workers.grants import Grants
 from agent.host.workers.socket_table import SocketTable
 from mesh.errors import LimitExceeded, Unreachable
 from mesh.proxy.istio_metrics import Increase
-from mesh.proxy.resources import ListenerKey, difference, listener_changes
+from mesh.proxy.resources import difference, listener_changes
 from mesh.proxy.retention import Build, RetentionStatus
 from mesh.proxy.scaling import Report
-from mesh.proxy.sidecar_config import WorkerConfig
+from mesh.proxy.sidecar_config import ListenerKey, WorkerConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
 

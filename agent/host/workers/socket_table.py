@@ -18,7 +18,7 @@ from agent.system.netns.client import BrokerClient
 from agent.system.netns.protocol import Slot
 from mesh.causes import as_caused
 from mesh.errors import ConfigError, Unreachable
-from mesh.proxy.resources import ListenerKey
+from mesh.proxy.sidecar_config import ListenerKey
 
 _LOG = logging.getLogger("mesh.supervisor")
 

@@ -45,9 +45,8 @@ from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import next_multiple
 from mesh.errors import Refused, Unreachable
-from mesh.proxy.resources import ListenerKey
 from mesh.proxy.scaling import Load
-from mesh.proxy.sidecar_config import WorkerConfig
+from mesh.proxy.sidecar_config import ListenerKey, WorkerConfig
 
 _LOG = logging.getLogger("mesh.supervisor")
 

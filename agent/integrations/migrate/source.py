@@ -10,7 +10,8 @@ from urllib.parse import quote
 
 import httpx
 
-from agent.common.http.api_client import ApiError, Params
+from agent.common.http.api_basics import ApiError
+from agent.common.http.api_client import Params
 from agent.integrations.migrate.cluster import Cluster
 from mesh.acl.secrets import HIDDEN
 from mesh.errors import Code, PermissionDenied, ProtocolError

@@ -10,7 +10,8 @@ from weakref import WeakValueDictionary
 import msgspec
 import trio
 
-from agent.common.http.api_client import AgentClient, ApiError, Params
+from agent.common.http.api_basics import ApiError
+from agent.common.http.api_client import AgentClient, Params
 from agent.integrations.workloads.source import RANGE_FILE
 from agent.integrations.workloads.unused_names import UnusedNames
 from agent.system.backoff import Backoff

@@ -18,7 +18,7 @@ from weakref import WeakValueDictionary
 
 import trio
 
-from agent.common.http.api_client import ApiError
+from agent.common.http.api_basics import ApiError
 from agent.integrations.workloads.agent_link import AgentLink, is_outage
 from agent.integrations.workloads.capabilities import Capabilities
 from agent.integrations.workloads.connectivity import Connectivity

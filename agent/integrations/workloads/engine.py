@@ -18,7 +18,8 @@ import httpx
 import msgspec
 import trio
 
-from agent.common.http.api_client import AgentClient, ApiError, Params
+from agent.common.http.api_basics import ApiError
+from agent.common.http.api_client import AgentClient, Params
 from agent.integrations.workloads.docker_runtimes import DockerInfo
 from agent.integrations.workloads.unused_names import engine_has_own_dns
 from agent.system.files import replace_file

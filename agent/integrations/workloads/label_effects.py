@@ -16,7 +16,8 @@ from weakref import WeakValueDictionary
 import trio
 import yaml
 
-from agent.common.http.api_client import AgentClient, ApiError
+from agent.common.http.api_basics import ApiError
+from agent.common.http.api_client import AgentClient
 from agent.integrations.workloads.engine import decode
 from agent.integrations.workloads.systemd import run_in_own_unit
 from agent.system.files import replace_file

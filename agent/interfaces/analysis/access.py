@@ -25,7 +25,7 @@ from mesh.authz.verdict import Verdict
 from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import InvalidRequest
 from mesh.model.config_entry import CLUSTER_DEFAULTS
-from mesh.model.neighbours import IMPLIED_KEY
+from mesh.model.intention import IMPLIED_KEY
 from mesh.model.query import ListIntentions, ListNodeHealth, ReadOptions
 from mesh.model.users import is_user_name
 from mesh.model.workload_identity import declared_identity

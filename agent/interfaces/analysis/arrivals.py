@@ -16,8 +16,7 @@ from mesh.jwt.rules import KeySource
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.destinations import remote_label
-from mesh.model.intention import WILDCARD, Intention
-from mesh.model.neighbours import IMPLIED_KEY
+from mesh.model.intention import IMPLIED_KEY, WILDCARD, Intention
 from mesh.model.owners import ENVOY_RULES_KEY, registered_owner
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.model.remotes import Origin

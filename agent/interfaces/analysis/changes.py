@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries, uncovered_entries
 from agent.interfaces.analysis.located import Located
+from mesh.authz.policy_rules import Callers
 from mesh.authz.principals import Principal
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import MESH_WIDE_KEYS, EffectiveConfig, changes
@@ -31,7 +32,7 @@ from mesh.proxy.sidecar_config import (
     REQUESTS_MAX,
 )
 from mesh.proxy_settings import ProxySettings
-from mesh.resources.istio.authorization import AccessPolicy, Callers
+from mesh.resources.istio.authorization import AccessPolicy
 from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.traffic.chain import Chain, compile_chain
 from mesh.traffic.effective import general_settings, is_http_like

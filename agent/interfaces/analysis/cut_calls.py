@@ -10,7 +10,7 @@ import trio
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.chain_check import offload, stored_entries
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
-from agent.common.http.request import ApiRequest
+from agent.common.http.messages import ApiRequest
 from agent.common.rpc.calls import EdgesGatherCall, ListPairsCall
 from agent.interfaces.analysis.checks.finding import list_names
 from agent.interfaces.analysis.cut_egress import egress_warnings

@@ -21,7 +21,7 @@ from mesh.authz.dry_run import (
     evaluate,
     stored_listeners,
 )
-from mesh.authz.observed import Edge, ObservedListener
+from mesh.authz.edges import Edge, ObservedListener
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.workload import MESH_ENTRY

@@ -17,7 +17,6 @@ from mesh.findings.objects import source_ref
 from mesh.gateways.acme.status import certificate_conditions
 from mesh.gateways.compiler import GatewayCompiler, serves
 from mesh.gateways.model import Gateway, Status
-from mesh.gateways.sites import SITE_PREFIX
 from mesh.gateways.status import causes_in, gateway_status, problems_of, route_status
 from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND, TERMINATING_KIND, Service
 from mesh.model.check import NodeHealth, ServiceHealth
@@ -26,6 +25,7 @@ from mesh.model.destinations import is_local
 from mesh.model.kubernetes_services import DECLARING_KIND, declared_namespace, is_unmeshed
 from mesh.model.ownership import owner_of
 from mesh.model.query import IndexedResult, ListConfigEntries, ListNodeHealth, ReadOptions
+from mesh.model.sites import SITE_PREFIX
 from mesh.model.summary import summaries
 from mesh.names import fold
 from mesh.resources.istio.service_entry import label_of

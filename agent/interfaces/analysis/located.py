@@ -5,7 +5,7 @@ from collections.abc import Iterable, Mapping, Sequence
 import trio
 
 from agent.cluster.state.backend import Backend
-from agent.host.sidecars.registered import health_of
+from agent.host.sidecars.inputs import health_of
 from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
 from mesh.errors import PermissionDenied
 from mesh.model.acl import AclToken

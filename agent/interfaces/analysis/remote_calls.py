@@ -8,7 +8,7 @@ import trio
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, stored_entries
-from agent.host.sidecars.registered import health_of
+from agent.host.sidecars.inputs import health_of
 from agent.host.sidecars.remote_reads import PEER_SERVICES, with_result
 from agent.interfaces.analysis import remote_hops
 from agent.interfaces.analysis.admission import Admission

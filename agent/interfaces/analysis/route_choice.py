@@ -13,7 +13,8 @@ from agent.interfaces.analysis.filters import AnyConnection, path_rejection, wit
 from mesh.filters.base import Call
 from mesh.filters.chain import explain_filters, route_filters
 from mesh.filters.headers.edits import EditContext
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.model.match import RouteMatch
 from mesh.names import ServiceRef
 from mesh.proxy.description import (

@@ -5,8 +5,9 @@ They respond as Consul does with the feature off.
 
 from typing import Never
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, text_response
 from agent.common.http.permission import PUBLIC
-from agent.common.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response, text_response
+from agent.common.http.request import NOT_FOUND
 from agent.interfaces.api.common.endpoints import Endpoints, route
 
 _NO_FEDERATION = "Federation through mesh gateways is not supported, so there are no federation states"

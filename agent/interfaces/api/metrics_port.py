@@ -14,7 +14,8 @@ from agent.cluster.state.follow import follow
 from agent.cluster.state.guard import AuthorizerLookup
 from agent.common.config import AgentConfig
 from agent.common.config.values import PORT_OFF
-from agent.common.http.request import ApiRequest, ApiResponse, Route
+from agent.common.http.messages import ApiRequest, ApiResponse
+from agent.common.http.request import Route
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpLimits, HttpSettings
 from agent.common.rpc.calls import Principal

@@ -15,18 +15,9 @@ import msgspec
 
 from agent.common.definitions.entry_schemas import entry_descriptions
 from agent.common.http.body_types import Schema, describe_body
+from agent.common.http.messages import FILTERED_HEADER, JSON_TYPE, ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import PUBLIC
-from agent.common.http.request import (
-    FILTERED_HEADER,
-    JSON_TYPE,
-    READ_HEADERS,
-    ApiRequest,
-    ApiResponse,
-    Described,
-    ResponseSpec,
-    Route,
-    json_response,
-)
+from agent.common.http.request import READ_HEADERS, Described, ResponseSpec, Route
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.query_descriptions import SHARED_PARAMETERS
 from agent.system.version import CONSUL_API_VERSION

@@ -15,7 +15,8 @@ import trio
 from agent.cluster.client import ClientCluster
 from agent.cluster.gossip.join import Joining
 from agent.common.config import AgentConfig
-from agent.common.http.request import ApiRequest, ApiResponse, Handler, Route, text_response
+from agent.common.http.messages import ApiRequest, ApiResponse, Handler, text_response
+from agent.common.http.request import Route
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpLimits, HttpSettings
 from agent.common.rpc.calls import ListServers, OperatorCall

@@ -18,7 +18,8 @@ from agent.cluster.state.read_cache import ReadCache
 from agent.cluster.state.request_limits import Operation, RequestLimits
 from agent.cluster.state.usage_reports import report
 from agent.common.config import AgentConfig
-from agent.common.http.request import ApiRequest, Reply, Route
+from agent.common.http.messages import ApiRequest, Reply
+from agent.common.http.request import Route
 from agent.common.rpc.calls import (
     AgentTlsCall,
     ConfigureCaCall,

@@ -11,12 +11,13 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.guard import AuthorizerLookup
-from agent.common.http.request import ApiRequest, Route
+from agent.common.http.messages import ApiRequest
+from agent.common.http.request import Route
 from agent.common.rpc.calls import Principal
 from mesh.errors import InvalidRequest, LimitExceeded, PermissionDenied
+from mesh.filters.rate_limit import RateLimit
 from mesh.model.networks import subscriber_of
 from mesh.proxy.rate_limit import TokenBucket
-from mesh.traffic.policy import RateLimit
 
 PUBLISHED: Final = (
     "GET /v1/connect/ca/roots",

@@ -16,8 +16,9 @@ from typing import Final
 import msgspec
 
 from agent.common.config import AgentConfig
+from agent.common.http.messages import ApiRequest, ApiResponse, Reply, text_response
 from agent.common.http.rendering import not_found
-from agent.common.http.request import ApiRequest, ApiResponse, Reply, Route, text_response
+from agent.common.http.request import Route
 
 _TYPES: Final = {
     "css": "text/css; charset=utf-8",

@@ -35,7 +35,7 @@ from mesh.ca.rotation import (
 from mesh.ca.settings import CaSettings, read_settings, without_key
 from mesh.errors import LimitExceeded, MeshError, NoLeader, PermissionDenied, Refused
 from mesh.model.acl import AclToken
-from mesh.model.ca import OUTAGE_TOLERANCE, OWN_KEY, CaConfig, CaRoot, IssuedLeaf
+from mesh.model.ca import BACKDATE_S, OUTAGE_TOLERANCE, OWN_KEY, CaConfig, CaRoot, IssuedLeaf
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult, Rejected
 from mesh.proxy.sync_status import NodeProxies, proxies_lacking_root, proxies_trusting_other_roots
 from mesh.state.store import Store
@@ -216,7 +216,7 @@ class CertificateAuthority:
                 key,
                 cluster_id=table.cluster_id,
                 serial_number=self._root_serial(),
-                not_before_s=now_s - authority.BACKDATE_S,
+                not_before_s=now_s - BACKDATE_S,
                 not_after_s=now_s + REQUEST_LIFETIME_S,
                 subject=name,
             )
@@ -249,7 +249,7 @@ class CertificateAuthority:
             if proxies is not None and now_s < active.not_after_s:
                 nodes = await proxies()
                 waiting = proxies_lacking_root(nodes, root.root_id, signing=False)
-                if now_s < root.not_before_s + authority.BACKDATE_S + ROOT_LOADING_S:
+                if now_s < root.not_before_s + BACKDATE_S + ROOT_LOADING_S:
                     waiting = {one.node: "its proxies may still be loading the new root" for one in nodes} | waiting
                 if waiting:
                     return waiting
@@ -368,7 +368,7 @@ class CertificateAuthority:
                 key,
                 cluster_id=cluster_id,
                 serial_number=self._root_serial(),
-                not_before_s=now_s - authority.BACKDATE_S,
+                not_before_s=now_s - BACKDATE_S,
                 not_after_s=now_s + settings.root_s,
             )
         return replace(root, leaf_s_max=settings.longest_s, outage_s=settings.outage_s)
@@ -409,7 +409,7 @@ class CertificateAuthority:
             csr_der,
             datacenter=self._datacenter,
             serial_number=self._random_bits(),
-            not_before_s=now_s - authority.BACKDATE_S,
+            not_before_s=now_s - BACKDATE_S,
             not_after_s=now_s + settings.leaf_s + (root.outage_s if extends else 0.0),
             namespace=namespace,
             service_account=service_account,
@@ -425,7 +425,7 @@ class CertificateAuthority:
         await self._user_turns.take(USER_CSRS_PER_S)
         root, key = await self._signer()
         now_s = self._runtime.unix_time_s()
-        validity = now_s - authority.BACKDATE_S, now_s + USER_LEAF_S
+        validity = now_s - BACKDATE_S, now_s + USER_LEAF_S
         return authority.sign_user_csr(
             root,
             key,

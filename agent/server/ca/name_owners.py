@@ -15,7 +15,7 @@ from mesh.acl import owners, project_names
 from mesh.acl.free_names import owner_reason, service_reason
 from mesh.acl.gateway_tokens import gateway_tokens
 from mesh.acl.host_tokens import confined_tokens, host_tokens, is_pod, tokens_of_host
-from mesh.acl.owners import FORMER, NAMES_MAX, SITE, checked_names, covers, name_of, owned, owner_row, with_names
+from mesh.acl.owners import FORMER, NAMES_MAX, checked_names, covers, name_of, owned, owner_row, with_names
 from mesh.ca.holders import WHOLE_HOST
 from mesh.ca.signed_names import SignedNames
 from mesh.errors import LimitExceeded, MeshError, PermissionDenied, Refused
@@ -26,6 +26,7 @@ from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Deregi
 from mesh.model.host_workloads import PROJECT_KEY
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.model.reserved import is_server_service
+from mesh.model.sites import SITE
 from mesh.model.users import PORT_GRANT
 from mesh.names import fold
 from mesh.state.store import Store

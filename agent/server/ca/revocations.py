@@ -6,13 +6,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from mesh.acl.host_tokens import host_tokens
-from mesh.acl.owners import SITE
 from mesh.ca.authority import trust_domain
 from mesh.ca.holders import REVOCATIONS_MAX, WHOLE_HOST, Holders, allows_marks, epochs_of, holder_of, revocations_of
 from mesh.ca.key_pairs import timestamp
 from mesh.errors import Refused
 from mesh.model.ca import BACKDATE_S, CaRoot, Revocation
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult
+from mesh.model.sites import SITE
 from mesh.model.users import PORT_GRANT
 from mesh.state.store import Store
 

@@ -10,9 +10,9 @@ from typing import Final, NamedTuple
 import trio
 
 from agent.common.rpc.frames import close_quietly, frame, receive_exactly, send_all
-from agent.common.rpc.tls_stream import TlsStream
 from agent.system.net.addresses import split_address
 from agent.system.net.reasons import reason_of
+from agent.system.net.tls_stream import TlsStream
 from mesh.errors import MeshError, ProtocolError, Refused, Unreachable
 from mesh.model.peering import Peering, peering_server_name
 from mesh.peering import handshake

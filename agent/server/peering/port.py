@@ -21,7 +21,6 @@ from agent.common.config import PORT_OFF
 from agent.common.config.values import PEERING_PORT
 from agent.common.rpc.frames import close_quietly, receive_exactly, send_all
 from agent.common.rpc.port_tls import TLS_RECORD
-from agent.common.rpc.tls_stream import TlsStream
 from agent.server.peering.connection import HANDSHAKE_S, Connection, is_loopback, tls_context, with_deadline
 from agent.server.peering.context import Context
 from agent.server.raft.leadership import Leadership
@@ -32,6 +31,7 @@ from agent.system.net.addresses import join_address
 from agent.system.net.batch_listener import BatchListener
 from agent.system.net.reasons import reason_of
 from agent.system.net.shared_port import SharedPort
+from agent.system.net.tls_stream import TlsStream
 from mesh.ca.agents import key_pem, new_key, self_signed
 from mesh.client_hello import ClientHelloParser, InvalidClientHello
 from mesh.errors import MeshError, NoLeader, ProtocolError, Refused, Unreachable

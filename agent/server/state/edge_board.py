@@ -15,7 +15,8 @@ from msgspec.structs import replace
 from agent.common.rpc.calls import EdgesGatherCall, EdgesGathered, EdgesPollCall, EdgesRequest
 from agent.system.gate import WAKE_UPS, GatedEvent
 from agent.system.turn import Turn
-from mesh.authz.observed import ObservedListener, merge_listeners
+from mesh.authz.edges import ObservedListener
+from mesh.authz.observed import merge_listeners
 from mesh.errors import LimitExceeded, NotLeader
 from mesh.proxy.sync_status import NodeProxies
 from mesh.traffic_metrics.report import MetricsRequest, MetricsSum, TrafficMetrics

@@ -10,7 +10,7 @@ from collections import deque
 import trio
 
 from agent.common.rpc.frames import frame, send_all
-from agent.common.rpc.tls_stream import TlsStream
+from agent.system.net.tls_stream import TlsStream
 
 QUEUED_BYTES_MAX = 4 * 1024 * 1024  # of one stream, behind the batch that is being written
 ALL_QUEUED_BYTES_MAX = 256 * 1024 * 1024

@@ -2,8 +2,6 @@
 
 from typing import Final
 
-from mesh.proxy_settings import Encoding as Encoding
-
 BODY_BYTES_MIN: Final = 256  # a smaller body would hardly shrink
 # Event streams and gRPC are missing on purpose, like the formats that are already compressed.
 CONTENT_TYPES: Final = (

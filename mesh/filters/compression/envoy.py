@@ -4,7 +4,8 @@ from typing import Final
 
 from mesh.envoy.proto import extension
 from mesh.envoy.resources import Json
-from mesh.filters.compression import BODY_BYTES_MIN, CONTENT_TYPES, Encoding
+from mesh.filters.compression import BODY_BYTES_MIN, CONTENT_TYPES
+from mesh.proxy_settings import Encoding
 from mesh.proxyconfig.listener import ListenerConfig
 
 _LIBRARIES: Final[dict[Encoding, Json]] = {

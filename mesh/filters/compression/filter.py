@@ -8,8 +8,8 @@ from typing import Final
 from mesh.filters.base import Call, HttpFilter
 from mesh.filters.compression import BODY_BYTES_MIN, CONTENT_TYPES
 from mesh.filters.compression.encoders import Encoder, Encoders
-from mesh.http.fields import response_has_body
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers, response_has_body
+from mesh.http.head import RequestHead, ResponseHead
 
 _TYPES: Final = frozenset([one.encode() for one in CONTENT_TYPES])
 # The body is already encoded or is a part, or another encoding would invalidate its digest.

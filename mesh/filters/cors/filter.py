@@ -9,8 +9,8 @@ from functools import partial
 
 from mesh.filters.base import Call, HttpFilter
 from mesh.filters.cors import Cors
-from mesh.http.fields import first_value
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers, first_value
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.model.matching import compile_string, joined_value
 from mesh.proxy.replies import Reply
 

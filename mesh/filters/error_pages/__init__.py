@@ -5,8 +5,6 @@ from typing import Final
 
 import msgspec
 
-from mesh.proxy_settings import PAGE_BYTES_MAX as PAGE_BYTES_MAX
-
 STATUS_OPERATOR: Final = "%RESPONSE_CODE%"
 HTML: Final = "text/html; charset=utf-8"
 # The details of responses whose body an operator or an authorization provider has chosen.

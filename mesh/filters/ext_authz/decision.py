@@ -2,7 +2,7 @@
 
 from typing import Final
 
-from mesh.http.head import Headers
+from mesh.http.fields import Headers
 from mesh.proxy.replies import Reply
 
 # The values of Envoy's `HeaderAppendAction`.

@@ -18,8 +18,8 @@ from mesh.filters.ext_authz.subrequest import subrequest_denial, subrequest_head
 from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import PROTECTED, EditContext, compile_edits
 from mesh.filters.order import Stage
-from mesh.http.fields import first_value
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers, first_value
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.http.readings import other_readings
 from mesh.names import ServiceRef
 from mesh.proxy.client_cert_header import HEADER as CLIENT_CERT

@@ -5,7 +5,8 @@ from urllib.parse import quote_from_bytes
 
 from mesh.filters.ext_authz import VARIABLE, Subrequest
 from mesh.filters.ext_authz.decision import Decision, denial
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.proxy.conditions import host_name
 
 _OF_DENIALS: Final = (b"www-authenticate", b"set-cookie")

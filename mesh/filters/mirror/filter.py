@@ -11,7 +11,8 @@ import random
 from mesh.filters.base import Call, HttpFilter
 from mesh.filters.faults.filter import is_sampled
 from mesh.filters.mirror import Mirror
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.proxy.http_exchange import Dispatcher, Exchange, Plan, Target
 from mesh.proxy.interfaces import Clock
 from mesh.proxy.relay import Relay

@@ -11,7 +11,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead
 
 PREFIX: Final = b"mesh-login."
 _HOST_ONLY: Final = b"__Host-"  # browsers accept such a cookie only over HTTPS, and never from another subdomain

@@ -16,7 +16,8 @@ from mesh.filters.oidc.cookies import LOGOUT, PREFIX, Jar, scheme_of
 from mesh.filters.oidc.session import Session
 from mesh.filters.oidc.sessions import EXCHANGES_MAX, Refresh, Result, Sessions
 from mesh.filters.oidc.shared_state import SharedState
-from mesh.http.head import NO_CLAIMS, Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import NO_CLAIMS, RequestHead, ResponseHead
 from mesh.jwt.tokens import InvalidJwt
 from mesh.oidc.client import Attempt, Client, LoginFailed
 from mesh.proxy.replies import Reply

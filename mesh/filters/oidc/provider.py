@@ -9,7 +9,8 @@ from mesh.errors import Code
 from mesh.filters.base import Callouts, Outcome
 from mesh.filters.oidc import Oidc, token_target, userinfo_target
 from mesh.filters.oidc.shared_state import SharedState
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.jwt.keys import Key
 from mesh.jwt.rules import TokenRule
 from mesh.jwt.tokens import InvalidJwt, verify

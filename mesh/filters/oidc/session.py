@@ -11,7 +11,8 @@ import msgspec
 from mesh.authz.claim_scope import ClaimScope
 from mesh.filters.oidc import Oidc
 from mesh.filters.oidc.cookies import Cipher
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead
 from mesh.jwt.callers import claims_of, jwt_headers
 from mesh.jwt.tokens import InvalidJwt, Token
 from mesh.model.claims import VerifiedClaims, claim_of, values_of

@@ -15,9 +15,9 @@ from mesh.gateways.acme.orders import ORDER, order_in
 from mesh.gateways.compiler import serves
 from mesh.gateways.model import Gateway
 from mesh.gateways.reports import CHALLENGES, NO_HTTP
-from mesh.gateways.sites import SITE_PREFIX
 from mesh.model.catalog import Service
 from mesh.model.check import GatewayReport
+from mesh.model.sites import SITE_PREFIX
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.resources.document import Document

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from mesh.effective.config import EffectiveConfig, changes
 from mesh.effective.recording import Lookups
 from mesh.errors import ConfigError
+from mesh.filters.headers import HeaderEdits
 from mesh.gateways.hostnames import ANY_HOST
 from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.destinations import is_local, remote_label, split_label
@@ -16,7 +17,7 @@ from mesh.traffic.chain import Chain, ChainTarget, compile_chain
 from mesh.traffic.consul import CHAIN_KINDS
 from mesh.traffic.effective import forward_all, may_carry_http
 from mesh.traffic.neutral import TargetPolicy
-from mesh.traffic.route import Forward, HeaderEdits, Rule
+from mesh.traffic.route import Forward, Rule
 
 
 @dataclass(frozen=True, eq=False)

@@ -14,13 +14,14 @@ from typing import Final, NamedTuple, TypeVar
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError
+from mesh.filters.headers import HeaderEdits
 from mesh.gateways.consul.backends import combined_edits
 from mesh.http.path import normalize_rule
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.model.matching import compile_path, compile_string
 from mesh.proxy.rewrite import compile_prefix_rewrite
 from mesh.traffic.policy import RetryPolicy, Timeouts
-from mesh.traffic.route import DirectResponse, Forward, HeaderEdits, Rule, WeightedTarget
+from mesh.traffic.route import DirectResponse, Forward, Rule, WeightedTarget
 
 ValueT = TypeVar("ValueT")
 

@@ -6,11 +6,12 @@ from typing import Final
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError, Refused
+from mesh.filters.headers import HeaderEdits
 from mesh.model.claims import provider_of
 from mesh.model.match import NamedMatch, RouteMatch
 from mesh.model.token_requirement import alternatives, negate_requirement
 from mesh.traffic.entries.gateways import ListenerPolicy, RequestFilters
-from mesh.traffic.route import DirectResponse, HeaderEdits, Rule
+from mesh.traffic.route import DirectResponse, Rule
 
 # For each provider, the conditions on its JWT. The first is that the JWT is present. Without any, no JWT is required.
 Requirement = tuple[tuple[NamedMatch, ...], ...]

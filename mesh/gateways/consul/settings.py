@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
+from mesh.filters.checks import InvalidRoute
 from mesh.gateways.certificates import certificate_problem
 from mesh.gateways.consul.backends import Backend
 from mesh.gateways.consul.conditions import false_condition
@@ -28,7 +29,6 @@ from mesh.traffic.fields import Table
 from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.resolver import outlier_detection_of
 from mesh.traffic.route import Forward, VirtualHost, WeightedTarget
-from mesh.traffic.validation import InvalidRoute
 
 MESH_LEAF: Final = CredentialRef("mesh")
 UNAVAILABLE: Final = Forward((WeightedTarget(INVALID_BACKEND),))

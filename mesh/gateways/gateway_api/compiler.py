@@ -13,7 +13,7 @@ from mesh.gateways.gateway_api.parents import Parent, parents_of
 from mesh.gateways.gateway_api.references import References, condition, references_of
 from mesh.gateways.gateway_api.routes import Route
 from mesh.gateways.model import Gateway, GatewaySet, Listener, Status
-from mesh.gateways.sites import SITE_PREFIX
+from mesh.model.sites import SITE_PREFIX
 from mesh.resources.document import Document
 from mesh.resources.gateway_api.backend_tls import BACKEND_TLS_POLICY
 from mesh.resources.gateway_api.gateway_schemas import GATEWAY_CLASS, NAMESPACE, REFERENCE_GRANT

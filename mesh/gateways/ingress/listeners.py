@@ -11,6 +11,7 @@ from msgspec.structs import replace
 
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
+from mesh.filters.headers import HeaderEdits
 from mesh.gateways.gateway_api.references import References
 from mesh.gateways.hostnames import ANY_HOST
 from mesh.gateways.ingress.certificates import Certificates
@@ -26,7 +27,7 @@ from mesh.traffic.client_tls import BackendTls
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.edge import TlsOptions
 from mesh.traffic.neutral import TargetPolicy
-from mesh.traffic.route import DirectResponse, Forward, HeaderEdits, Redirect, Rule, VirtualHost
+from mesh.traffic.route import DirectResponse, Forward, Redirect, Rule, VirtualHost
 from mesh.traffic.tcp_route import TcpRule
 
 HTTP_PORT: Final = 80

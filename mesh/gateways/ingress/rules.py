@@ -7,7 +7,9 @@ from urllib.parse import quote
 
 from msgspec.structs import replace
 
+from mesh.filters.cors import Cors
 from mesh.filters.forwarding import Forwarding
+from mesh.filters.headers import HeaderEdits
 from mesh.gateways.hostnames import ANY_HOST
 from mesh.gateways.ingress.backends import naming_backend
 from mesh.gateways.ingress.providers import Provider
@@ -17,7 +19,7 @@ from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.resources.ingress.paths import CHALLENGE_PREFIX
 from mesh.resources.ingress.snippet_routes import Place
 from mesh.traffic.neutral import TargetPolicy
-from mesh.traffic.route import Cors, DirectResponse, Forward, HeaderEdits, Redirect, Rule, WeightedTarget
+from mesh.traffic.route import DirectResponse, Forward, Redirect, Rule, WeightedTarget
 
 _DISABLED: Final = DirectResponse(503)
 

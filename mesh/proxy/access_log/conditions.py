@@ -13,7 +13,7 @@ from itertools import pairwise
 from typing import Any, Final
 
 from mesh.errors import ConfigError
-from mesh.http.head import Headers
+from mesh.http.fields import Headers
 from mesh.proxy.access_log.connection import LoggedConnection
 from mesh.proxy.access_log.operators import compile_operator
 from mesh.proxy.access_log.record import LogContext, LoggedExchange, Named

@@ -2,7 +2,8 @@
 
 import msgspec
 
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 
 NO_REQUEST = RequestHead(b"", b"", None, b"", ())  # operators recognize a TCP connection by this object
 UNREADABLE = RequestHead(b"", b"", None, b"", ())

@@ -5,7 +5,8 @@ from typing import Protocol
 
 import msgspec
 
-from mesh.http.head import Headers, RequestHead, ResponseHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead, ResponseHead
 
 
 class Ends(Protocol):

@@ -2,7 +2,8 @@
 
 from collections.abc import Callable
 
-from mesh.http.head import Headers, RequestHead
+from mesh.http.fields import Headers
+from mesh.http.head import RequestHead
 from mesh.proxy.access_log.connection import NO_REQUEST
 from mesh.proxy.access_log.flags import long_form
 from mesh.proxy.access_log.record import LoggedExchange, Reader, Value

@@ -8,11 +8,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError
+from mesh.filters.checks import InvalidRoute
+from mesh.filters.rate_limit import RateLimit
 from mesh.proxy.rule_validation import check_host
 from mesh.resources.gateway_api import linkerd
-from mesh.traffic.policy import RateLimit
 from mesh.traffic.route import Forward, RegexRewrite, Rule, VirtualHost, WeightedTarget
-from mesh.traffic.validation import InvalidRoute
 
 _BODY, _RATE, _REWRITE = "mesh/max-request-body", "mesh/client-rate-limit", "mesh/rewrite-path"
 OWN: Final = (_BODY, _RATE, _REWRITE)

@@ -8,7 +8,10 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.causes import no_effect
-from mesh.filters.session_persistence import SameSite
+from mesh.filters.cors import Cors
+from mesh.filters.headers import HeaderEdits
+from mesh.filters.rate_limit import RateLimit
+from mesh.filters.session_persistence import SameSite, SessionPersistence
 from mesh.model.match import NamedMatch, StringMatch
 from mesh.model.matching import compile_pattern
 from mesh.proxy.rule_validation import SECONDS_MAX, check_load_balancing
@@ -35,8 +38,8 @@ from mesh.resources.ingress.schemas import HSTS_ANNOTATION
 from mesh.resources.ingress.snippets import Snippet, snippet_of
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.neutral import TargetPolicy
-from mesh.traffic.policy import BalancerKind, HashPolicy, LoadBalancing, RateLimit, Timeouts
-from mesh.traffic.route import Cors, DirectResponse, HeaderEdits, Redirect, Rule, SessionPersistence
+from mesh.traffic.policy import BalancerKind, HashPolicy, LoadBalancing, Timeouts
+from mesh.traffic.route import DirectResponse, Redirect, Rule
 from mesh.traffic.validation import REDIRECT_STATUSES
 
 TIMEOUT_S: Final = 60

@@ -11,9 +11,7 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.authz import SourceRule
-from mesh.authz.policy_rules import Callers as Callers
-from mesh.authz.policy_rules import PolicyRule as PolicyRule
-from mesh.authz.policy_rules import PolicyRules
+from mesh.authz.policy_rules import Callers, PolicyRule, PolicyRules
 from mesh.authz.principals import PrincipalList
 from mesh.errors import ConfigError
 from mesh.filters.ext_authz.istio import provider_name

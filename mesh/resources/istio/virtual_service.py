@@ -7,6 +7,10 @@ from collections.abc import Iterator
 from msgspec.structs import replace
 
 from mesh.errors import InvalidField
+from mesh.filters.cors import Cors
+from mesh.filters.faults import Abort, Delay
+from mesh.filters.headers import HeaderEdits
+from mesh.filters.mirror import Mirror
 from mesh.model.claims import claim_name
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.model.matching import compile_string
@@ -18,20 +22,7 @@ from mesh.resources.route_headers import combine_edits, split_host
 from mesh.traffic.consul import RETRY_CONDITIONS
 from mesh.traffic.fields import Table
 from mesh.traffic.policy import RetryCondition, RetryPolicy, Timeouts
-from mesh.traffic.route import (
-    Abort,
-    Action,
-    Cors,
-    Delay,
-    DirectResponse,
-    Forward,
-    HeaderEdits,
-    Mirror,
-    Redirect,
-    RegexRewrite,
-    Rule,
-    WeightedTarget,
-)
+from mesh.traffic.route import Action, DirectResponse, Forward, Redirect, RegexRewrite, Rule, WeightedTarget
 
 _RETRY_WORDS: dict[str, RetryCondition] = {
     **{str(condition): condition for condition in RETRY_CONDITIONS},

@@ -21,10 +21,11 @@ from agent.dataplane.control import Ack, Describe, Nack
 from agent.dataplane.telemetry.access_log import AccessLogs
 from agent.dataplane.telemetry.log_files import QUEUED_BYTES_MAX, LineFile
 from agent.dataplane.telemetry.otlp import BATCHES_MAX, LogEntry, OtlpSender, encode_logs
+from mesh.authz.rules import SourceRule
 from mesh.errors import ConfigError
 from mesh.proxy.access_log.record import LogContext
 from mesh.proxy.collector import proxy_resource
-from mesh.proxy.sidecar_config import AccessLogConfig, SourceRule
+from mesh.proxy.sidecar_config import AccessLogConfig
 from tests.support.agents.processes import wait_until
 
 TIMEOUT_S = 10.0

@@ -17,12 +17,13 @@ from agent.dataplane.tls.contexts import client_context, server_context
 from agent.dataplane.tls.host_certificates import HostCa, HostSecret
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.tls.local_handshakes import LocalHandshakes
+from mesh.authz.rules import SourceRule
 from mesh.ca.holders import WHOLE_HOST, Holders, holder_of, mark
 from mesh.ca.leaf import pem_to_der
 from mesh.errors import InvalidIdentity
 from mesh.model.ca import Revocation
 from mesh.names import OtherHostRef, ServiceRef
-from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, SourceRule, TrustBundle, WorkerConfig
+from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, TrustBundle, WorkerConfig
 from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import Authority, WorkerProcess
 from tests.support.host.loopback import loopback_address

@@ -8,8 +8,9 @@ import trio
 from h2.events import RequestReceived
 
 from agent.dataplane.downstream import transparent
-from mesh.acl.tenants import AGENT, Grant, Tenant
+from mesh.acl.tenants import AGENT, Tenant
 from mesh.http2.frames import CANCEL
+from mesh.model.authors import Grant
 from mesh.model.catalog import Node, Proxy, Service, TransparentProxy
 from mesh.model.check import Check
 from mesh.model.command import FormatsBegin, Register, VirtualIpsBegin

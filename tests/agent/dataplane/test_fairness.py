@@ -22,7 +22,7 @@ from agent.dataplane.io.reactor import (
 )
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from agent.dataplane.tls.contexts import client_context, server_context
-from mesh.proxy.resources import ListenerKey
+from mesh.proxy.sidecar_config import ListenerKey
 from tests.support.agents.workers import Authority
 
 

@@ -9,11 +9,12 @@ from msgspec.structs import replace
 
 from agent.dataplane.upstream.endpoint import key_of
 from mesh.filters.error_pages import ErrorPages
+from mesh.filters.rate_limit import RateLimit
+from mesh.filters.session_persistence import SessionPersistence
 from mesh.filters.session_persistence.filter import endpoint_token
 from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, TerminatedTls
 from mesh.traffic.edge import EdgePolicy
-from mesh.traffic.policy import RateLimit
-from mesh.traffic.route import DirectResponse, Forward, Rule, SessionPersistence, WeightedTarget
+from mesh.traffic.route import DirectResponse, Forward, Rule, WeightedTarget
 from tests.support.agents.processes import wait_until
 from tests.support.gateways.gateway_listeners import Edge, ask, browser, table, under
 from tests.support.peers import http2_peers

@@ -10,23 +10,20 @@ import pytest
 
 from agent.dataplane.control import Count, Describe
 from agent.dataplane.downstream.target_selection import STARTED_TARGETS_MAX
+from mesh.authz.rules import SourceRule
+from mesh.filters.cors import Cors
+from mesh.filters.headers import HeaderEdits
+from mesh.filters.mirror import Mirror
+from mesh.filters.rate_limit import RateLimit
 from mesh.jwt.rules import JwtSource, TokenRule
 from mesh.model.match import RouteMatch, StringMatch
-from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, SourceRule, TerminatedTls
+from mesh.proxy.sidecar_config import AccessLogConfig, EndpointConfig, TerminatedTls
 from mesh.resources.istio.authorization import AccessPolicy, with_policies
 from mesh.resources.istio.authorization_rules import rule_of
 from mesh.traffic.edge import EdgePolicy, TlsOptions
 from mesh.traffic.fields import Table
-from mesh.traffic.policy import HashPolicy, LoadBalancing, RateLimit, RetryPolicy
-from mesh.traffic.route import (
-    Cors,
-    Forward,
-    HeaderEdits,
-    Mirror,
-    Redirect,
-    Rule,
-    WeightedTarget,
-)
+from mesh.traffic.policy import HashPolicy, LoadBalancing, RetryPolicy
+from mesh.traffic.route import Forward, Redirect, Rule, WeightedTarget
 from tests.agent.dataplane.recording_application import RecordingApplication
 from tests.support.agents.processes import wait_until
 from tests.support.credentials.issuers import ISSUER, jwks, token

@@ -6,11 +6,11 @@ import time
 
 import pytest
 
+from mesh.authz.rules import SourceRule
 from mesh.http2.frames import settings_frame
 from mesh.jwt.rules import TokenRule
 from mesh.model.claims import claim_name
 from mesh.model.permission import Permission, ValueList
-from mesh.proxy.sidecar_config import SourceRule
 from tests.support.credentials.issuers import ISSUER, jwks, token
 from tests.support.peers.http2_peers import App, connect, echo
 

@@ -16,6 +16,7 @@ from agent.dataplane.tls.contexts import client_context
 from mesh.authz import SourceRule
 from mesh.authz.policy_rules import PolicyRule, PolicyRules
 from mesh.ca.holders import mark
+from mesh.filters.rate_limit import RateLimit
 from mesh.jwt.rules import TokenRule
 from mesh.model.ca import Revocation
 from mesh.model.claims import claim_name
@@ -28,7 +29,6 @@ from mesh.proxy_settings import GatewayTopology
 from mesh.proxyconfig.open_calls import DEPARTED_TIMEOUT_S, REVOCATION_GRACE_S
 from mesh.proxyconfig.reauthorization import Reauthorization
 from mesh.traffic.edge import EdgePolicy, TlsOptions
-from mesh.traffic.policy import RateLimit
 from tests.agent.dataplane.http2_client import Client
 from tests.agent.dataplane.own_sidecars import AUTHORITY, stop_monitors
 from tests.support.agents.workers import Authority

@@ -6,6 +6,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from mesh.filters.rate_limit import RateLimit
 from mesh.model.config_entry import ConfigEntry
 from mesh.proxy.sidecar_config import LimitsConfig
 from mesh.traffic.consul import retry_policy_of
@@ -16,7 +17,6 @@ from mesh.traffic.policy import (
     OutlierDetection,
     PoolPolicy,
     Probation,
-    RateLimit,
     RetryBudget,
     RetryPolicy,
 )

@@ -7,21 +7,15 @@ import pytest
 import trio
 
 from mesh.errors import ConfigError
+from mesh.filters.cors import Cors
+from mesh.filters.faults import Abort, Delay
+from mesh.filters.headers import HeaderEdits
+from mesh.filters.mirror import Mirror
+from mesh.filters.rate_limit import RateLimit
 from mesh.model.match import PathMatch, RouteMatch, StringMatch
 from mesh.proxy.route_matching import compile_routes
-from mesh.traffic.policy import HashPolicy, LoadBalancing, RateLimit, RetryPolicy, Timeouts
-from mesh.traffic.route import (
-    Abort,
-    Cors,
-    Delay,
-    DirectResponse,
-    Forward,
-    HeaderEdits,
-    Mirror,
-    Redirect,
-    Rule,
-    WeightedTarget,
-)
+from mesh.traffic.policy import HashPolicy, LoadBalancing, RetryPolicy, Timeouts
+from mesh.traffic.route import DirectResponse, Forward, Redirect, Rule, WeightedTarget
 from tests.agent.dataplane.routed_world import HANG, RoutedWorld, answer, forward, get
 
 

@@ -6,7 +6,8 @@ import threading
 import pytest
 
 from agent.dataplane.downstream.tcp import detect_protocol
-from mesh.proxy.sidecar_config import EndpointConfig, SourceRule
+from mesh.authz.rules import SourceRule
+from mesh.proxy.sidecar_config import EndpointConfig
 from tests.support.agents.workers import protocols
 
 

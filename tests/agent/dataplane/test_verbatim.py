@@ -8,13 +8,13 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from mesh.authz.rules import SourceRule
 from mesh.http.head import RequestHead, ResponseHead
-from mesh.http.path import PathPolicy
+from mesh.http.path_policy import PathPolicy
 from mesh.http2.multiplexer import ClientMultiplexer, ServerMultiplexer
 from mesh.model.catalog import Upstream
 from mesh.model.match import PathMatch
 from mesh.model.permission import Permission
-from mesh.proxy.sidecar_config import SourceRule
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, outbound_listener
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.route import Forward, Rule, WeightedTarget

@@ -17,8 +17,8 @@ import pytest
 from msgspec.structs import replace
 
 from agent.dataplane.control import Ack, Adopt, Configure, Drain, Handover, Nack, Pong, Reconfigure, Stats, frame
-from mesh.proxy.resources import ListenerKey
-from mesh.proxy.sidecar_config import AccessLogConfig, ConfigChange, EndpointConfig, SourceRule, WorkerConfig
+from mesh.authz.rules import SourceRule
+from mesh.proxy.sidecar_config import AccessLogConfig, ConfigChange, EndpointConfig, ListenerKey, WorkerConfig
 from tests.support.agents.processes import wait_until
 from tests.support.agents.workers import REPOSITORY, WorkerProcess
 from tests.support.host.deadlines import DEADLINE_S

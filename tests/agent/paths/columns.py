@@ -14,7 +14,7 @@ from msgspec.structs import replace
 
 from agent.common.definitions import service_definition
 from agent.dataplane.downstream import transparent
-from agent.host.sidecars.registered import health_of
+from agent.host.sidecars.inputs import health_of
 from agent.host.workloads.definition import with_link, workload_definition
 from mesh.kubernetes.registration import instances_of
 from mesh.kubernetes.workload import Enrollment

@@ -23,7 +23,8 @@ from agent.host.sidecars import HostInputs, SidecarManager, Tracing
 from agent.host.sidecars.isolation import Isolation
 from agent.interfaces.analysis.gateway_state import GatewayReader
 from agent.system.net.listening import is_local
-from mesh.acl.tenants import AGENT, Grant, Tenant, Tenants
+from mesh.acl.tenants import AGENT, Tenant, Tenants
+from mesh.model.authors import Grant
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERF_HEALTH_ID, Check
 from mesh.model.command import EntriesApply, FormatsBegin, Register, VirtualIpsBegin

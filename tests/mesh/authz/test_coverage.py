@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from mesh.authz.coverage import describe_gaps
-from mesh.authz.observed import SAMPLES_MAX, EdgeTable, ObservedListener, merge_listeners
+from mesh.authz.edges import ObservedListener
+from mesh.authz.observed import SAMPLES_MAX, EdgeTable, merge_listeners
 
 DB = ObservedListener("db", False, 900.0, (), counts_open=True)
 NEW = replace(DB, service="api", observed_s=12.0)

@@ -10,8 +10,7 @@ from mesh.authz.rules import SourceRule, source_rules
 from mesh.authz.suggestion import IntentionIndex, review, unused
 from mesh.model.catalog import AddressedService, ServiceAddresses
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
-from mesh.model.intention import Intention
-from mesh.model.neighbours import IMPLIED_KEY
+from mesh.model.intention import IMPLIED_KEY, Intention
 from mesh.model.pairs import Pair, Seen
 from mesh.model.users import UserRef
 from mesh.names import ServiceRef

@@ -7,6 +7,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mesh.authz.edges import Edge, ObservedListener
 from mesh.authz.observed import (
     CELLS_MAX,
     OVERFLOW_CELLS_MAX,
@@ -14,9 +15,7 @@ from mesh.authz.observed import (
     REPORT_EDGES_MAX,
     SAMPLES_MAX,
     SPELLINGS_MAX,
-    Edge,
     EdgeTable,
-    ObservedListener,
     merge_listeners,
     path_template,
 )

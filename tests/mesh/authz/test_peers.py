@@ -4,7 +4,7 @@ import pytest
 
 from mesh.authz import Policy, authorize
 from mesh.authz.dry_run import evaluate
-from mesh.authz.observed import Edge, ObservedListener
+from mesh.authz.edges import Edge, ObservedListener
 from mesh.authz.peers import peer_caller, with_peers
 from mesh.authz.rules import source_rules
 from mesh.model.command import ConfigEntrySet, FormatsBegin

@@ -6,7 +6,8 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from mesh.acl.logins import GROUPS_MAX, Identity, bound_user
 from mesh.authz import Policy, SourceRule, authorize, source_rules
 from mesh.authz.dry_run import evaluate
-from mesh.authz.observed import EdgeTable, ObservedListener
+from mesh.authz.edges import ObservedListener
+from mesh.authz.observed import EdgeTable
 from mesh.authz.policy_rules import Callers, PolicyRule, PolicyRules
 from mesh.authz.principals import PrincipalList
 from mesh.authz.shared_port import shared_rules

@@ -1,5 +1,6 @@
 """Compilation of ingress-gateway entries."""
 
+from mesh.filters.headers import HeaderEdits
 from mesh.gateways.consul.settings import MESH_LEAF, UNAVAILABLE
 from mesh.gateways.model import ListenerTls
 from mesh.model.config_entry import ConfigEntry
@@ -7,7 +8,7 @@ from mesh.model.scopes import GATEWAYS, SCOPED_KINDS, scopes_of
 from mesh.traffic.credentials import CredentialRef
 from mesh.traffic.edge import TlsOptions
 from mesh.traffic.policy import Limits
-from mesh.traffic.route import Forward, HeaderEdits, WeightedTarget
+from mesh.traffic.route import Forward, WeightedTarget
 from tests.support.gateways.consul_gateways import HTTP_EVERYWHERE, Cluster
 
 

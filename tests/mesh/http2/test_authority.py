@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.http.events import Rejected
-from mesh.http.path import PathPolicy
+from mesh.http.path_policy import PathPolicy
 from mesh.http2.heads import read_request
 
 

@@ -4,12 +4,14 @@ import random
 
 import pytest
 
+from mesh.filters.cors import Cors
 from mesh.filters.cors.filter import CorsRules
+from mesh.filters.faults import Abort, Delay
 from mesh.filters.faults.filter import abort_status, delay_s
+from mesh.filters.mirror import Mirror
 from mesh.filters.mirror.filter import mirror_targets, shadow_authority
 from mesh.http.head import RequestHead
 from mesh.model.match import StringMatch
-from mesh.traffic.route import Abort, Cors, Delay, Mirror
 
 ORIGIN = b"https://a.example"
 RULES = Cors(

@@ -5,11 +5,12 @@ from msgspec.structs import replace
 
 from mesh.errors import ConfigError
 from mesh.proxy.pool import AGE_MAX_S, IDLE_MAX, REQUESTS_PER_CONNECTION_MAX, ConnectionPool
-from mesh.proxy.resources import ListenerChanges, ListenerKey, apply_change, difference, listener_changes, listeners
+from mesh.proxy.resources import ListenerChanges, apply_change, difference, listener_changes, listeners
 from mesh.proxy.sidecar_config import (
     ConfigChange,
     EndpointConfig,
     InboundListener,
+    ListenerKey,
     OutboundListener,
     SidecarConfig,
     TargetConfig,

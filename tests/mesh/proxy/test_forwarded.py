@@ -4,6 +4,7 @@ import random
 
 import pytest
 
+from mesh.filters.rate_limit import RateLimit
 from mesh.http.head import RequestHead
 from mesh.model.networks import Networks, canonical_address
 from mesh.proxy import client_requests
@@ -12,7 +13,6 @@ from mesh.proxy.edge_hosts import HostCheck
 from mesh.proxy.forwarded import HOPS_MAX, ForwardedHeaders, Peer, UnderscoreInName, without_internal
 from mesh.proxy_settings import GatewayTopology
 from mesh.traffic.edge import EdgePolicy
-from mesh.traffic.policy import RateLimit
 
 PROXY, STRANGER = "10.0.0.1", "203.0.113.9"
 

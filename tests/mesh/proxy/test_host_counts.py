@@ -2,10 +2,10 @@
 
 import random
 
+from mesh.filters.rate_limit import RateLimit
 from mesh.proxy.host_counts import ROWS, WORDS, HostCounts
 from mesh.proxy.rate_limit import TokenBucket
 from mesh.proxy.request_limit import RequestLimit
-from mesh.traffic.policy import RateLimit
 
 
 class Turns:

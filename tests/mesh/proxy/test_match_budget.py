@@ -2,22 +2,14 @@
 
 import pytest
 
+from mesh.filters.cors import Cors
+from mesh.filters.headers import HeaderEdits
 from mesh.http.head import RequestHead
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.model.match_cost import match_cost
 from mesh.proxy.match_budget import TOO_COSTLY, Budget, TooCostly
 from mesh.proxy.route_matching import Router, rewrite_head
-from mesh.traffic.route import (
-    Cors,
-    Forward,
-    HeaderEdits,
-    Redirect,
-    RegexRewrite,
-    RouteTable,
-    Rule,
-    VirtualHost,
-    WeightedTarget,
-)
+from mesh.traffic.route import Forward, Redirect, RegexRewrite, RouteTable, Rule, VirtualHost, WeightedTarget
 
 API = (WeightedTarget("api"),)
 WIDE = ".*a.{200}c"

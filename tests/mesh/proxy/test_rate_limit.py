@@ -6,8 +6,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from mesh.filters.rate_limit import RateLimit
 from mesh.proxy.rate_limit import TokenBucket
-from mesh.traffic.policy import RateLimit
 
 
 def bucket(now=0.0, seed=1, **policy):

@@ -4,6 +4,7 @@ import random
 
 from msgspec.structs import replace
 
+from mesh.filters.headers import HeaderEdits
 from mesh.http.head import RequestHead
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.resources import apply_change, difference
@@ -17,7 +18,7 @@ from mesh.proxy.sidecar_config import (
     WorkerConfig,
 )
 from mesh.proxyconfig.chain_validation import servable_chain
-from mesh.traffic.route import DirectResponse, Forward, HeaderEdits, RouteTable, Rule, VirtualHost, WeightedTarget
+from mesh.traffic.route import DirectResponse, Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.sequences import former_positions
 from mesh.wire import Codec
 

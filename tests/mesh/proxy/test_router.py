@@ -5,7 +5,9 @@ import random
 import pytest
 
 from mesh.errors import ConfigError
+from mesh.filters.headers import HeaderEdits
 from mesh.filters.headers.edits import EditContext
+from mesh.filters.mirror import Mirror
 from mesh.http.head import RequestHead
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.route_matching import HOSTS_REMEMBERED_MAX, Route, Router, compile_routes, rewrite_head
@@ -13,8 +15,6 @@ from mesh.traffic.policy import Timeouts
 from mesh.traffic.route import (
     DirectResponse,
     Forward,
-    HeaderEdits,
-    Mirror,
     Redirect,
     RegexRewrite,
     RouteTable,

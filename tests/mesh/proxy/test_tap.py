@@ -5,19 +5,19 @@ from types import SimpleNamespace
 import pytest
 
 from mesh.errors import ConfigError
+from mesh.filters.cors import Cors
+from mesh.filters.faults import Abort, Delay
+from mesh.filters.headers import HeaderEdits
+from mesh.filters.mirror import Mirror
+from mesh.filters.rate_limit import RateLimit
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.description import described_routes
 from mesh.proxy.tap import HEADERS_SHOWN_MAX, VALUE_BYTES_MAX, TapFilter, compile_filter, record_of
-from mesh.traffic.policy import RateLimit, RetryPolicy, Timeouts
+from mesh.traffic.policy import RetryPolicy, Timeouts
 from mesh.traffic.route import (
-    Abort,
-    Cors,
-    Delay,
     DirectResponse,
     Forward,
-    HeaderEdits,
-    Mirror,
     Redirect,
     RegexRewrite,
     RouteTable,

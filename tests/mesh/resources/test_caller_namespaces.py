@@ -4,7 +4,8 @@ import pytest
 from msgspec.structs import replace
 
 from mesh.authz import Policy, SourceRule
-from mesh.authz.observed import EdgeTable, ObservedListener, merge_listeners
+from mesh.authz.edges import ObservedListener
+from mesh.authz.observed import EdgeTable, merge_listeners
 from mesh.authz.peers import with_peers
 from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import ServiceRef

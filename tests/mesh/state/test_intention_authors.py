@@ -17,10 +17,16 @@ from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.folders import marked
 from mesh.model.formats import LEVEL, Level
 from mesh.model.intention import Intention
-from mesh.model.intention_authors import LABEL_DESCRIPTION, authors_of, label_intention, overruled
+from mesh.model.intention_authors import (
+    LABEL_DESCRIPTION,
+    authors_of,
+    label_intention,
+    overruled,
+    was_changed_elsewhere,
+)
 from mesh.model.ownership import OWNER_KEY, SHARED_KEY
 from mesh.state import snapshot
-from mesh.state.applied_intentions import applied_intentions, was_changed_elsewhere
+from mesh.state.applied_intentions import applied_intentions
 from mesh.state.screening import result_without_log
 from mesh.state.store import Store
 

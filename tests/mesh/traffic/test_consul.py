@@ -3,11 +3,12 @@
 import pytest
 
 from mesh.errors import ConfigError
+from mesh.filters.headers import HeaderEdits
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.traffic.chain import Instances, compile_chain
 from mesh.traffic.policy import HashPolicy, LoadBalancing, RetryPolicy, Timeouts
-from mesh.traffic.route import Forward, HeaderEdits, RouteTable, WeightedTarget
+from mesh.traffic.route import Forward, RouteTable, WeightedTarget
 
 
 def entries(*items, http=("api", "api-v2", "billing", "shop")):

@@ -2,6 +2,7 @@
 
 import pytest
 
+from mesh.filters.headers import HeaderEdits
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.match import RouteMatch
 from mesh.names import ServiceRef
@@ -10,7 +11,7 @@ from mesh.resources.translate import translate
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.effective import TrafficConfig
 from mesh.traffic.graph import by_name
-from mesh.traffic.route import DirectResponse, Forward, HeaderEdits, RouteTable, Rule, VirtualHost, WeightedTarget
+from mesh.traffic.route import DirectResponse, Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import ServiceResources, TcpRouteSet
 from mesh.traffic.shift import Shift, apply_shifts
 from mesh.traffic.sources import Source, Sourced

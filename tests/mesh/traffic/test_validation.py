@@ -3,16 +3,16 @@
 import pytest
 
 from mesh.errors import ConfigError
+from mesh.filters.cors import Cors
+from mesh.filters.faults import Abort, Delay
+from mesh.filters.headers import HeaderEdits
+from mesh.filters.mirror import Mirror
+from mesh.filters.rate_limit import RateLimit
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
-from mesh.traffic.policy import RateLimit, RetryPolicy, Timeouts
+from mesh.traffic.policy import RetryPolicy, Timeouts
 from mesh.traffic.route import (
-    Abort,
-    Cors,
-    Delay,
     DirectResponse,
     Forward,
-    HeaderEdits,
-    Mirror,
     Redirect,
     RegexRewrite,
     RouteTable,

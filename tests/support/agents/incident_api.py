@@ -1,7 +1,7 @@
 """The response of /v1/mesh/traffic for a simulated application."""
 
+from agent.common.http.messages import ApiRequest
 from agent.common.http.params import Params
-from agent.common.http.request import ApiRequest
 from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi
 from agent.system.runtime import Runtime

@@ -1,9 +1,7 @@
 """The script and os_service checks, which run local commands."""
 
-from agent.host.checks.types.result import CheckResult, Tail
-from agent.system.commands import OUTPUT_GRACE_S as OUTPUT_GRACE_S
-from agent.system.commands import READ_BYTES as READ_BYTES
-from agent.system.commands import run_command as run_command
+from agent.host.checks.types.result import CheckResult
+from agent.system.commands import READ_BYTES, Tail, run_command
 from mesh.model.check import CheckDefinition, CheckStatus
 from mesh.model.duration import format_duration
 

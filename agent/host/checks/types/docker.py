@@ -10,7 +10,8 @@ import trio
 from agent.host.checks.types.commands import exit_status
 from agent.host.checks.types.connections import Connector
 from agent.host.checks.types.http_exchange import exchange
-from agent.host.checks.types.result import CheckResult, Tail
+from agent.host.checks.types.result import CheckResult
+from agent.system.commands import Tail
 from agent.system.net.addresses import split_address
 from agent.system.net.reasons import short_reason
 from mesh.errors import ProtocolError

@@ -2,7 +2,7 @@
 
 import trio
 
-from agent.host.checks.types.result import Tail
+from agent.system.commands import Tail
 from mesh.errors import ProtocolError
 from mesh.http.h1 import ClientConnection, EndOfMessage, Rejected, ResponseHead
 from mesh.http.head import RequestHead

@@ -2,7 +2,6 @@
 
 import msgspec
 
-from agent.system.commands import Tail as Tail
 from mesh.model.check import CheckStatus
 
 

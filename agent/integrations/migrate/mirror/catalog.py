@@ -10,7 +10,7 @@ import time
 from collections.abc import Iterable
 from typing import Final
 
-from agent.common.http.api_client import ApiError
+from agent.common.http.api_basics import ApiError
 from agent.integrations.migrate.cluster import Cluster
 from agent.integrations.migrate.mirror.lock import Term
 from agent.integrations.migrate.mirror.pairing import Pair

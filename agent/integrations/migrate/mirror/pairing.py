@@ -5,7 +5,7 @@ from typing import Final
 
 import msgspec
 
-from agent.common.http.api_client import ApiError
+from agent.common.http.api_basics import ApiError
 from agent.integrations.migrate.cluster import Cluster
 from agent.integrations.migrate.defaults import consul_acl_default, mesh_acl_default
 from agent.integrations.migrate.source import Permissions, require_readable, require_same_permissions

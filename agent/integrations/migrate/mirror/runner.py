@@ -8,7 +8,8 @@ from typing import Final, TypeVar
 
 import trio
 
-from agent.common.http.request import ApiRequest, ApiResponse, Route, text_response
+from agent.common.http.messages import ApiRequest, ApiResponse, text_response
+from agent.common.http.request import Route
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpSettings
 from agent.common.telemetry.metrics import Metrics

@@ -5,7 +5,8 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from agent.common.http.api_client import ERROR_CHARS_MAX, ApiError, Params
+from agent.common.http.api_basics import ApiError
+from agent.common.http.api_client import ERROR_CHARS_MAX, Params
 from agent.integrations.migrate.cluster import Cluster
 from mesh.errors import OUTAGES
 from mesh.migrate.consul.items import Item, Outcome

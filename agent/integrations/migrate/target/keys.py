@@ -7,7 +7,8 @@ from urllib.parse import quote
 
 import msgspec
 
-from agent.common.http.api_client import ERROR_CHARS_MAX, ApiError
+from agent.common.http.api_basics import ApiError
+from agent.common.http.api_client import ERROR_CHARS_MAX
 from agent.integrations.migrate.cluster import Cluster
 from agent.integrations.migrate.target.common import Policy, batches, is_rejection, rejection
 from mesh.migrate.consul.items import Body, Item, Result

@@ -13,9 +13,9 @@ from agent.system.variables import without_credentials
 from mesh.errors import ConfigError
 from mesh.findings import kinds
 from mesh.findings.objects import ObjectRef, node_ref, service_refs
-from mesh.gateways.sites import SITE_PREFIX
 from mesh.model.catalog import EDGE_KINDS
 from mesh.model.config_entry import ConfigEntry
+from mesh.model.sites import SITE_PREFIX
 from mesh.names import fold
 
 

@@ -8,9 +8,9 @@ from urllib.parse import urlencode
 import trio
 
 from agent.common.http.api_basics import UNCACHED, ApiError
+from agent.common.http.messages import FILTERED_HEADER, ApiRequest
 from agent.common.http.params import Params
 from agent.common.http.replies import begin, finish
-from agent.common.http.request import FILTERED_HEADER, ApiRequest
 from agent.common.http.router import Router
 from agent.interfaces.analysis.examination.queries import AgentQueries, Response
 from agent.interfaces.analysis.examination.run import AgentExamination

@@ -6,17 +6,16 @@ from typing import TypeVar
 from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
-from agent.common.http.messages import USER_HEADER
-from agent.common.http.request import (
-    READ_HEADERS,
+from agent.common.http.messages import (
+    USER_HEADER,
     ApiRequest,
     ApiResponse,
     Handler,
     Reply,
-    Route,
     json_response,
     require_applied,
 )
+from agent.common.http.request import READ_HEADERS, Route
 from agent.common.parsing.strict_json import Fields, MalformedJson
 from agent.interfaces.api.acl.json_forms import token_json
 from agent.interfaces.api.common.family import ReadResult, StateFamily

@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.common.definitions.acl_import import BATCH_FIELDS, ExistingObjects, read_imported
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.parsing.strict_json import Fields, MalformedJson
 from agent.interfaces.api.acl.family import AclFamily
 from agent.interfaces.api.common.endpoints import route

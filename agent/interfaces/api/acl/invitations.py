@@ -6,8 +6,8 @@ from typing import Annotated, Final, TypedDict
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.common.definitions.acl import linked_ids
 from agent.common.definitions.acl_token import LIFE_S_MIN
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import InviteCall
 from agent.interfaces.api.acl.family import AclFamily, body_fields
 from agent.interfaces.api.common.endpoints import route

@@ -4,8 +4,8 @@ import base64
 from collections.abc import Awaitable, Callable
 
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import PUBLIC
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import LoginCall, LogoutCall
 from agent.interfaces.api.acl.family import AclFamily, body_fields

@@ -3,8 +3,9 @@
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 from agent.common.definitions.acl_method import METHOD_FIELDS, RULE_FIELDS, read_binding_rule, read_method
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_agent, by_servers
-from agent.common.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response
+from agent.common.http.request import NOT_FOUND
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.acl.family import FRESH, AclFamily, body_fields, first_or_error
 from agent.interfaces.api.common import response_types

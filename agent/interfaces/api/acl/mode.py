@@ -2,8 +2,8 @@
 
 from typing import Annotated, TypedDict, cast, get_args
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import PUBLIC, by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily

@@ -7,8 +7,8 @@ from typing import Annotated, Final, TypedDict
 import trio
 
 from agent.cluster.state.backends.server_calls import Datacenter
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import Precheck, by_handler, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import AdoptNamesCall, ClaimNamesCall, GrantNamesCall, ReleaseNamesCall
 from agent.interfaces.api.common.endpoints import Endpoints, route
@@ -17,7 +17,6 @@ from agent.system.server_contact import ServerContact
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.owners import (
     FORMER,
-    SITE,
     checked_names,
     grant_command,
     has_site,
@@ -31,6 +30,7 @@ from mesh.errors import InvalidRequest, MeshError, PermissionDenied, Unreachable
 from mesh.model.acl import AclOwner
 from mesh.model.host_workloads import WorkloadKind
 from mesh.model.query import ListAcl, ReadOptions
+from mesh.model.sites import SITE
 from mesh.names import fold
 
 _SPREAD_S: Final = 30.0  # until this agent has the new permissions

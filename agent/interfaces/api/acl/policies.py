@@ -7,8 +7,9 @@ from msgspec.structs import replace
 
 from agent.common.definitions.acl import POLICY_FIELDS, ROLE_FIELDS, read_policy, read_role, read_template
 from agent.common.definitions.acl_token import UUID
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_agent, by_servers
-from agent.common.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response
+from agent.common.http.request import NOT_FOUND
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.acl.family import FRESH, AclFamily, body_fields, first_or_error
 from agent.interfaces.api.acl.json_forms import Policy, PolicyEntry, Role, policy_entry, policy_json, role_json

@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable
 from typing import Annotated, Literal, TypedDict
 
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import PUBLIC
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import AclCopyCall, AclCopyReport
 from agent.interfaces.api.acl.family import AclFamily
 from agent.interfaces.api.common.endpoints import route

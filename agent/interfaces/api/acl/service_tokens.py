@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable
 from typing import Annotated, TypedDict
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import ALL, Need, Permission
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import GatewayTokenCall
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from mesh.acl.names import is_identity_name

@@ -8,8 +8,9 @@ from msgspec.structs import replace
 from agent.cluster.state.backend import Backend
 from agent.common.config.acl import Acl
 from agent.common.definitions.acl_token import TOKEN_FIELDS, Links, read_changed_token, read_new_token
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import PUBLIC, by_agent, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, ResponseSpec, json_response
+from agent.common.http.request import ResponseSpec
 from agent.common.parsing.strict_json import MalformedJson
 from agent.common.rpc.calls import AclCopyCall, AclCopyReport, FirstTokenCall
 from agent.interfaces.api.acl.family import FRESH, AclFamily, body_fields

@@ -5,8 +5,8 @@ from typing import Annotated, TypedDict
 
 from agent.cluster.acl.traffic import visible_nodes
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily

@@ -5,7 +5,8 @@ from functools import lru_cache, partial
 
 from msgspec.structs import replace
 
-from agent.common.http.request import ApiRequest, Handler, Reply, Route
+from agent.common.http.messages import ApiRequest, Handler, Reply
+from agent.common.http.request import Route
 
 DATACENTERS_MAX = 64  # size of the route cache; it is bounded because unknown names also take a slot
 

@@ -5,8 +5,9 @@ from typing import Any, ClassVar, TypedDict, TypeVar, Unpack, get_args
 
 from msgspec.structs import replace
 
+from agent.common.http.messages import ApiRequest, Reply
 from agent.common.http.permission import Permission, Precheck
-from agent.common.http.request import ApiRequest, Described, Method, Reply, ResponseSpec, Route
+from agent.common.http.request import Described, Method, ResponseSpec, Route
 
 _HandlerT = TypeVar("_HandlerT", bound=Callable[[Any, ApiRequest], Reply])
 _METHODS: Mapping[str, Method] = {method: method for method in get_args(Method)}

@@ -14,18 +14,19 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.last_known import Answer, LastKnown, Lookup
 from agent.cluster.state.read_cache import CacheUse, ReadCache
 from agent.common.http.large_body import LargeBody, json_list
-from agent.common.http.messages import FILTERED_BY_ACLS, TextHeaders
-from agent.common.http.params import cache_age_s_max
-from agent.common.http.request import (
+from agent.common.http.messages import (
     EFFECTIVE_CONSISTENCY,
+    FILTERED_BY_ACLS,
     JSON_TYPE,
     ApiRequest,
     ApiResponse,
     Reply,
+    TextHeaders,
     json_response,
     query_headers,
     text_response,
 )
+from agent.common.http.params import cache_age_s_max
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import Endpoints
 from agent.interfaces.api.common.filtering import RowKind, filter_rows, matcher

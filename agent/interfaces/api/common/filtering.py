@@ -7,7 +7,7 @@ Expressions are evaluated on rows with every field present, including the empty 
 from collections.abc import Callable, Mapping, Sequence
 from typing import Literal
 
-from agent.common.http.request import ApiRequest
+from agent.common.http.messages import ApiRequest
 from agent.interfaces.api.common.json_forms import JsonObject
 from agent.interfaces.api.common.response_types import RowT
 from mesh.errors import InvalidRequest, Refused

@@ -4,7 +4,7 @@ from typing import Any, TypeVar
 
 import msgspec
 
-from agent.common.http.request import ApiRequest
+from agent.common.http.messages import ApiRequest
 from agent.common.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
 

@@ -7,8 +7,8 @@ import trio
 
 from agent.cluster.gossip.user_events import UserEvent, UserEvents
 from agent.cluster.state.backends.server_calls import Datacenter
+from agent.common.http.messages import FILTERED_HEADER, ApiRequest, ApiResponse, index_header, json_response
 from agent.common.http.permission import by_agent, by_handler
-from agent.common.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, index_header, json_response
 from agent.common.rpc.calls import EventCall
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import Endpoints, route

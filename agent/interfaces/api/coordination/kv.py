@@ -8,20 +8,10 @@ from typing import Any
 from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse, Reply, json_response, require_applied
 from agent.common.http.permission import by_servers
 from agent.common.http.promises import Promise
-from agent.common.http.request import (
-    BODY_BYTES_MAX,
-    NOT_FOUND,
-    READ,
-    ApiRequest,
-    ApiResponse,
-    Reply,
-    ResponseSpec,
-    Route,
-    json_response,
-    require_applied,
-)
+from agent.common.http.request import BODY_BYTES_MAX, NOT_FOUND, READ, ResponseSpec, Route
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily

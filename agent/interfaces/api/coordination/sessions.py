@@ -4,8 +4,9 @@ from typing import Annotated, TypedDict, cast, get_args
 
 from agent.cluster.state.backend import Backend
 from agent.common.definitions.fields import reject_tenancy
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import Precheck, by_servers, readable
-from agent.common.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response, require_applied
+from agent.common.http.request import NOT_FOUND, READ
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route

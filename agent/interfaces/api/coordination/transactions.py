@@ -10,20 +10,17 @@ from agent.cluster.state.backend import Backend
 from agent.common.definitions.fields import reject_tenancy
 from agent.common.http.body_types import Schema, describe_body
 from agent.common.http.large_body import json_list, wrap_body
-from agent.common.http.permission import by_servers
-from agent.common.http.request import (
-    BODY_BYTES_MAX,
+from agent.common.http.messages import (
     JSON_TYPE,
-    READ_HEADERS,
     ApiRequest,
     ApiResponse,
-    ResponseSpec,
-    Route,
     json_response,
     query_headers,
     require_applied,
     text_response,
 )
+from agent.common.http.permission import by_servers
+from agent.common.http.request import BODY_BYTES_MAX, READ_HEADERS, ResponseSpec, Route
 from agent.common.parsing.strict_json import Fields, MalformedJson
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route

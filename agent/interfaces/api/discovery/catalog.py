@@ -2,8 +2,9 @@
 
 from typing import Annotated, TypedDict
 
+from agent.common.http.messages import ApiRequest, ApiResponse, Reply, json_response, require_applied
 from agent.common.http.permission import PUBLIC, Precheck, by_servers, readable
-from agent.common.http.request import READ, ApiRequest, ApiResponse, Reply, json_response, require_applied
+from agent.common.http.request import READ
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily

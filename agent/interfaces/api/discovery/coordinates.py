@@ -4,16 +4,9 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from typing import Annotated, TypedDict
 
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.common.http.permission import PUBLIC, Precheck, by_agent, by_servers, readable
-from agent.common.http.request import (
-    NOT_FOUND,
-    READ,
-    ApiRequest,
-    ApiResponse,
-    empty_response,
-    json_response,
-    require_applied,
-)
+from agent.common.http.request import NOT_FOUND, READ
 from agent.common.parsing.strict_json import Fields, MalformedJson
 from agent.common.rpc.calls import ServerCoordinate
 from agent.interfaces.api.common import response_types

@@ -1,7 +1,8 @@
 """/v1/health: service instances with their health checks. These are the most frequent reads."""
 
+from agent.common.http.messages import ApiRequest, ApiResponse, Reply
 from agent.common.http.permission import by_agent, readable
-from agent.common.http.request import READ, ApiRequest, ApiResponse, Reply
+from agent.common.http.request import READ
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily

@@ -8,16 +8,9 @@ from msgspec.structs import replace
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.steps import read_anywhere, run_steps, with_captured
 from agent.common.definitions.fields import reject_tenancy
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.common.http.permission import ALL, Precheck, by_agent, by_handler, by_servers, readable
-from agent.common.http.request import (
-    NOT_FOUND,
-    READ,
-    ApiRequest,
-    ApiResponse,
-    empty_response,
-    json_response,
-    require_applied,
-)
+from agent.common.http.request import NOT_FOUND, READ
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route

@@ -3,8 +3,8 @@
 from typing import Annotated, TypedDict
 
 from agent.common.http.body_types import Schema
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import Precheck, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily

@@ -9,15 +9,9 @@ from typing import Annotated, Protocol, TypedDict
 import trio
 
 from agent.common.config import AgentConfig
+from agent.common.http.messages import FILTERED_HEADER, ApiRequest, ApiResponse, empty_response, json_response
 from agent.common.http.permission import AGENT, PUBLIC, by_agent, by_handler
-from agent.common.http.request import (
-    FILTERED_HEADER,
-    ApiRequest,
-    ApiResponse,
-    ResponseSpec,
-    empty_response,
-    json_response,
-)
+from agent.common.http.request import ResponseSpec
 from agent.common.rpc.calls import RemoveNodeCall
 from agent.common.telemetry.metrics import MetricsForm
 from agent.common.telemetry.openmetrics import CONTENT_TYPE, OPENMETRICS, Example, as_openmetrics

@@ -10,8 +10,9 @@ from agent.cluster.ca.leaves import Leaf
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.cluster.state.read_cache import ReadCache
+from agent.common.http.messages import ApiRequest, ApiResponse, index_header, json_response
 from agent.common.http.permission import PUBLIC, Precheck, by_agent, by_handler
-from agent.common.http.request import READ, ApiRequest, ApiResponse, index_header, json_response
+from agent.common.http.request import READ
 from agent.common.parsing.strict_json import Fields
 from agent.host.sidecars.connection_policies import ConnectionPolicies
 from agent.interfaces.api.common import response_types

@@ -2,8 +2,8 @@
 
 from functools import partial
 
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response
 from agent.common.http.permission import AGENT, by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, empty_response, json_response
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.common.struct_bodies import struct_body, struct_schema
 from agent.system.error_isolation import receive_errors, recent_errors

@@ -2,8 +2,9 @@
 
 from collections.abc import Awaitable, Callable
 
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response
 from agent.common.http.permission import AGENT, by_agent, by_handler
-from agent.common.http.request import NOT_FOUND, ApiRequest, ApiResponse, empty_response
+from agent.common.http.request import NOT_FOUND
 from agent.host.services.local_state import LocalState, unknown_service
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from mesh.acl.host_tokens import is_host

@@ -8,8 +8,9 @@ from typing import Final
 import trio
 
 from agent.cluster.gossip.servers import NOTIFY_TAG
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response
 from agent.common.http.permission import AGENT, by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, Route, empty_response, json_response
+from agent.common.http.request import Route
 from agent.common.http.router import Router
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.query_descriptions import TEXT

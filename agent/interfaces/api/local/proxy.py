@@ -4,8 +4,9 @@ from collections.abc import Callable, Iterator, Sequence
 from functools import partial
 from typing import Annotated, Literal, Never, Protocol, TypedDict
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, text_response
 from agent.common.http.permission import AGENT, by_agent
-from agent.common.http.request import NOT_FOUND, ApiRequest, ApiResponse, ResponseSpec, json_response, text_response
+from agent.common.http.request import NOT_FOUND, ResponseSpec
 from agent.host.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.local import endpoint_json

@@ -4,8 +4,9 @@ from typing import Annotated, TypedDict
 
 import trio
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import Precheck, by_handler
-from agent.common.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response
+from agent.common.http.request import NOT_FOUND
 from agent.common.parsing.strict_json import Fields
 from agent.host.host import Host
 from agent.interfaces.api.common.endpoints import Endpoints, route

@@ -2,8 +2,8 @@
 
 from typing import Annotated, TypedDict
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import AGENT, by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.host.host import Host
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from mesh.gateways.reports import CHECK_NAME

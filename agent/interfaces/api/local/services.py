@@ -12,17 +12,16 @@ from msgspec.structs import replace
 
 from agent.cluster.acl.own_tokens import RECOVERY_ACCESSOR
 from agent.common.definitions import CHECK_FIELDS, SERVICE_FIELDS, check_definition, service_definition
-from agent.common.http.permission import Precheck, by_agent, by_handler
-from agent.common.http.request import (
+from agent.common.http.messages import (
     FILTERED_HEADER,
-    NOT_FOUND,
     ApiRequest,
     ApiResponse,
-    ResponseSpec,
     empty_response,
     json_response,
     text_response,
 )
+from agent.common.http.permission import Precheck, by_agent, by_handler
+from agent.common.http.request import NOT_FOUND, ResponseSpec
 from agent.common.parsing.notices import collect_warnings
 from agent.common.parsing.strict_json import Fields
 from agent.host.checks.runner import CheckRunner

@@ -6,8 +6,9 @@ from typing import Never, Protocol
 import msgspec
 import trio
 
+from agent.common.http.messages import JSON_TYPE, ApiRequest, ApiResponse, Send
 from agent.common.http.permission import AGENT, by_agent
-from agent.common.http.request import JSON_TYPE, ApiRequest, ApiResponse, ResponseSpec, Send
+from agent.common.http.request import ResponseSpec
 from agent.common.telemetry.metrics import INTERVAL_S, MetricsForm
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.query_descriptions import FLAG

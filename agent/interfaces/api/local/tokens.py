@@ -4,8 +4,9 @@ from collections.abc import Callable
 from typing import Annotated, NotRequired, TypedDict, cast, get_args
 
 from agent.cluster.acl.own_tokens import TOKEN_KINDS, OwnTokens, TokenKind
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response
 from agent.common.http.permission import AGENT, Permission, by_agent
-from agent.common.http.request import NOT_FOUND, ApiRequest, ApiResponse, empty_response, json_response
+from agent.common.http.request import NOT_FOUND
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from mesh.acl.authorizer import RESOURCES, Access

@@ -5,8 +5,8 @@ from typing import Annotated, Final, NotRequired, TypedDict
 
 import trio
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import AGENT, by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.host.workers.groups import HostWorkers
 from agent.host.workers.place import Worker
 from agent.interfaces.api.common.endpoints import Endpoints, route

@@ -9,8 +9,9 @@ import msgspec
 import trio
 
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response
 from agent.common.http.permission import AGENT, by_agent
-from agent.common.http.request import NOT_FOUND, ApiRequest, ApiResponse, empty_response, json_response
+from agent.common.http.request import NOT_FOUND
 from agent.host.workloads.definition import workload_definition
 from agent.host.workloads.prediction import would_enforce_egress
 from agent.host.workloads.registry import Workloads

@@ -14,7 +14,8 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.guard import AuthorizerLookup
-from agent.common.http.request import ApiRequest, ApiResponse, Reply, Route
+from agent.common.http.messages import ApiRequest, ApiResponse, Reply
+from agent.common.http.request import Route
 from agent.common.parsing.error_texts import missing_permission
 from agent.common.rpc.calls import Principal
 from agent.host.services.denial_monitor import DenialMonitor

@@ -11,8 +11,9 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.cluster.state.guard import AuthorizerLookup
+from agent.common.http.messages import ApiRequest, ApiResponse, Reply
 from agent.common.http.permission import Precheck
-from agent.common.http.request import ApiRequest, ApiResponse, Reply, Route
+from agent.common.http.request import Route
 from agent.common.rpc.calls import Principal
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.usage import Recording

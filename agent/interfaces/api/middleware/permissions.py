@@ -5,8 +5,9 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from agent.cluster.state.guard import AuthorizerLookup
+from agent.common.http.messages import ApiRequest, ApiResponse, Handler, Reply
 from agent.common.http.permission import AGENT, ALL, Need, Permission
-from agent.common.http.request import ApiRequest, ApiResponse, Handler, Reply, Route
+from agent.common.http.request import Route
 from agent.common.rpc.calls import Principal
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 

@@ -7,7 +7,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.cluster.state.overload import COSTLY_BYTES, Attempt, OverloadProtection
-from agent.common.http.request import ApiRequest, ApiResponse, Reply, Route
+from agent.common.http.messages import ApiRequest, ApiResponse, Reply
+from agent.common.http.request import Route
 from agent.common.rpc.calls import ORIGIN, Origin
 from mesh.overload import FREE, Verdict
 

@@ -13,8 +13,9 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.open_requests import Grant, OpenRequests
+from agent.common.http.messages import ApiRequest, ApiResponse, Handler, Reply, Send
 from agent.common.http.promises import Promise
-from agent.common.http.request import ApiRequest, ApiResponse, Handler, Reply, Route, Send
+from agent.common.http.request import Route
 from agent.interfaces.api.middleware.permissions import permission_of, require_needs
 from agent.interfaces.api.observability.tap import NDJSON_TYPE, error_line
 from mesh.errors import MeshError, PermissionDenied

@@ -7,8 +7,9 @@ from typing import Never, TypeAlias
 import trio
 from msgspec.structs import replace
 
+from agent.common.http.messages import ApiRequest, ApiResponse
 from agent.common.http.permission import ALL, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, ResponseSpec
+from agent.common.http.request import ResponseSpec
 from agent.common.rpc.calls import EdgesGatherCall, EdgesGathered
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.observability.tap import NDJSON_TYPE, QUERY, PollResult, stream_requests, tap_filter

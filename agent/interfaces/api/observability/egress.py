@@ -3,8 +3,8 @@
 from typing import Annotated, TypedDict
 
 from agent.cluster.acl.traffic import visible_nodes
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_handler
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import ListPairsCall
 from agent.interfaces.analysis.stored_pairs import ReadPairs
 from agent.interfaces.api.common.endpoints import Endpoints, route

@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable
 from typing import Annotated
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import ALL, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGatherCall, EdgesGathered
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.observability.traffic import GatheredFrom

@@ -10,10 +10,11 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.chain_check import offload
 from agent.cluster.state.read_cache import ReadCache
+from agent.common.http.messages import ApiRequest, ApiResponse
 from agent.common.http.permission import readable
-from agent.common.http.request import READ, ApiRequest, ApiResponse
+from agent.common.http.request import READ
 from agent.common.rpc.calls import AgentTlsCall, ShowAgentTls, StatusResponse
-from agent.host.sidecars.registered import MESH_SERVICES
+from agent.host.sidecars.inputs import MESH_SERVICES
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily
 from agent.interfaces.api.common.json_forms import rfc3339

@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Literal, TypedDict
 
+from agent.common.http.messages import FILTERED_HEADER, ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_servers
-from agent.common.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import ClusterProxies, ProxyStatusCall
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.common.family import filtered_header

@@ -2,8 +2,9 @@
 
 from typing import Annotated, TypedDict
 
+from agent.common.http.messages import ApiRequest, ApiResponse
 from agent.common.http.permission import by_agent
-from agent.common.http.request import READ, ApiRequest, ApiResponse
+from agent.common.http.request import READ
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily
 from mesh.model.query import ListRemoteClusters

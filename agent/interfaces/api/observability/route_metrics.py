@@ -4,8 +4,8 @@ from collections.abc import Awaitable, Callable
 from typing import Annotated, TypedDict
 
 from agent.cluster.acl.traffic import may_see_routes
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import ALL, by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGatherCall, EdgesGathered
 from agent.interfaces.analysis.traffic_metrics import WARNING_SHARE
 from agent.interfaces.api.common.endpoints import Endpoints, route

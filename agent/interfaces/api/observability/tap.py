@@ -6,7 +6,7 @@ from typing import NamedTuple
 import msgspec
 import trio
 
-from agent.common.http.request import ApiRequest, Send
+from agent.common.http.messages import ApiRequest, Send
 from mesh.errors import ConfigError, InvalidRequest, LimitExceeded, MeshError, Unreachable
 from mesh.proxy.tap import TapFilter, TapRecord, compile_filter
 

@@ -13,8 +13,8 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.common.definitions.config_entry import config_entry
 from agent.common.definitions.resources import TEXT_BYTES_MAX
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import AGENT, ALL, Need, Permission, Precheck, by_agent, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGathered, ListPairsCall
 from agent.interfaces.analysis.cut_calls import CutCalls
 from agent.interfaces.analysis.dry_run import Proposal, dry_run
@@ -26,7 +26,8 @@ from agent.interfaces.api.service_mesh.folder_apply import FOLDER_PARAMETERS, Fo
 from agent.interfaces.api.service_mesh.resource_writes import parse_proposed
 from mesh.authz.coverage import describe_gaps
 from mesh.authz.dry_run import Change, EvaluatedEdge, Outcome
-from mesh.authz.observed import MINUTES, ObservedListener
+from mesh.authz.edges import ObservedListener
+from mesh.authz.observed import MINUTES
 from mesh.errors import InvalidRequest
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD

@@ -11,8 +11,8 @@ from typing import Annotated, NotRequired, TypedDict
 
 import trio
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_handler
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGathered
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
 from agent.interfaces.analysis.failing_instances import (

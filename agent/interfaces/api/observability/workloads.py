@@ -3,8 +3,9 @@
 from collections.abc import Mapping, Sequence
 from typing import Annotated, TypedDict
 
+from agent.common.http.messages import ApiRequest, ApiResponse
 from agent.common.http.permission import readable
-from agent.common.http.request import READ, ApiRequest, ApiResponse
+from agent.common.http.request import READ
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily
 from agent.system.slices import run_sliced

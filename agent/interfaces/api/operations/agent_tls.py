@@ -3,8 +3,9 @@
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Literal, NotRequired, TypedDict, cast
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import Precheck, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, ResponseSpec, json_response
+from agent.common.http.request import ResponseSpec
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import (
     AgentTlsAction,

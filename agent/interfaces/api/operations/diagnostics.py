@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable, Sequence
 from typing import Annotated, TypedDict
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import BackupCopyStatus, BackupStatus, DiagnosticsCall, ServerDiagnostics
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.common.json_forms import rfc3339

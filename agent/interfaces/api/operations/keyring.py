@@ -7,8 +7,8 @@ from typing import Annotated, NotRequired, TypedDict
 
 from msgspec.structs import replace
 
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response
 from agent.common.http.permission import Precheck, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, empty_response, json_response
 from agent.common.parsing.error_texts import code_of_text
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import KeyringCall, KeyringReport

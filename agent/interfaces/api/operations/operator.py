@@ -5,16 +5,9 @@ from collections.abc import Awaitable, Callable
 from typing import Annotated, Literal, NotRequired, TypedDict
 
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response, require_applied
 from agent.common.http.permission import Precheck, by_agent, by_servers
-from agent.common.http.request import (
-    READ,
-    ApiRequest,
-    ApiResponse,
-    ResponseSpec,
-    empty_response,
-    json_response,
-    require_applied,
-)
+from agent.common.http.request import READ, ResponseSpec
 from agent.common.parsing.strict_json import Fields, MalformedJson
 from agent.common.rpc.calls import (
     ListServers,

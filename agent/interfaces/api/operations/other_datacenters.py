@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from agent.cluster.acl.replication_reports import visible_report
 from agent.cluster.state.backends.server_calls import Datacenter
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import ReplicationCall, ReplicationReport
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.operations.replication import EntryReplication, report_json

@@ -3,8 +3,9 @@
 from typing import Annotated, TypedDict
 
 from agent.cluster.state.backends.server_calls import Datacenter
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_servers
-from agent.common.http.request import NOT_FOUND, ApiRequest, ApiResponse, json_response
+from agent.common.http.request import NOT_FOUND
 from agent.common.rpc.calls import RecoveryKeyCall
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.query_descriptions import FLAG

@@ -3,8 +3,8 @@
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Literal, TypedDict
 
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import ALL, Need, Permission, Precheck, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import ReplicationAction, ReplicationCall, ReplicationReport
 from agent.interfaces.api.common.endpoints import Endpoints, route

@@ -10,19 +10,17 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
-from agent.common.http.permission import by_agent, by_servers
-from agent.common.http.request import (
-    READ_HEADERS,
+from agent.common.http.messages import (
     ApiRequest,
     ApiResponse,
-    ResponseSpec,
-    Route,
     Send,
     empty_response,
     json_response,
     query_headers,
     require_applied,
 )
+from agent.common.http.permission import by_agent, by_servers
+from agent.common.http.request import READ_HEADERS, ResponseSpec, Route
 from agent.common.parsing.user_files import ARCHIVE_BYTES_MAX
 from agent.common.rpc.calls import ArchiveCall, ArchivePart
 from agent.interfaces.api.common.endpoints import route

@@ -5,9 +5,9 @@ from contextlib import suppress
 import trio
 
 from agent.cluster.state.last_known import OUTAGE_ERRORS, PATIENCE_S
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.params import cache_age_s_max
 from agent.common.http.permission import PUBLIC
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import StateFamily
 

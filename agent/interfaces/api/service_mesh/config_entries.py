@@ -12,16 +12,9 @@ from agent.cluster.state.chain_check import check_chains, check_rules, offload
 from agent.cluster.state.intention_default import DefaultAllow
 from agent.common.definitions.certificate_check import require_stored_key
 from agent.common.definitions.config_entry import checked_config_entry, config_entry, entry_schema
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import PUBLIC, Precheck, by_handler, by_servers, peek, readable
-from agent.common.http.request import (
-    NOT_FOUND,
-    READ,
-    ApiRequest,
-    ApiResponse,
-    ResponseSpec,
-    json_response,
-    require_applied,
-)
+from agent.common.http.request import NOT_FOUND, READ, ResponseSpec
 from agent.common.parsing.notices import collect_warnings
 from agent.common.parsing.strict_json import MalformedJson
 from agent.host.sidecars.scopes import ENTRIES_BY_KIND, merge_entries

@@ -6,8 +6,9 @@ from typing import Annotated, TypedDict
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.read_cache import ReadCache
+from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response
 from agent.common.http.permission import PUBLIC, Precheck, by_servers
-from agent.common.http.request import READ, ApiRequest, ApiResponse, ResponseSpec, empty_response, json_response
+from agent.common.http.request import READ, ResponseSpec
 from agent.common.parsing.strict_json import Fields, MalformedJson
 from agent.common.rpc.calls import ImportIntermediateCall, RetireRootsCall, SigningRequestCall
 from agent.interfaces.api.common import response_types

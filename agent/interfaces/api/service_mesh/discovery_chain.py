@@ -7,10 +7,11 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse
 from agent.common.http.permission import by_agent
-from agent.common.http.request import READ, ApiRequest, ApiResponse
+from agent.common.http.request import READ
 from agent.common.parsing.strict_json import Fields, MalformedJson
-from agent.host.sidecars.registered import health_of
+from agent.host.sidecars.inputs import health_of
 from agent.host.sidecars.scoped_chain import compile_in_scopes
 from agent.interfaces.analysis.located import LOOKED_AT_MAX, Located, namespaces_of
 from agent.interfaces.analysis.routing import Routing, describe_routing, destination_services, with_tcp_source

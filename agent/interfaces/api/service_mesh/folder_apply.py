@@ -8,14 +8,15 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.common.definitions.resources import Accepted
-from agent.common.http.request import ApiRequest, Described
+from agent.common.http.messages import ApiRequest
+from agent.common.http.request import Described
 from agent.interfaces.api.query_descriptions import FLAG
 from agent.interfaces.api.service_mesh.resource_writes import stored_by_name, stored_intentions
 from mesh.errors import InvalidRequest
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.folders import NOT_CREATED, folder_of, marked
+from mesh.model.intention_authors import was_changed_elsewhere
 from mesh.model.ownership import owner_of
-from mesh.state.applied_intentions import was_changed_elsewhere
 from mesh.state.validation import ENTRY_KINDS
 
 FOLDER_PARAMETERS: Final[Mapping[str, Described]] = {

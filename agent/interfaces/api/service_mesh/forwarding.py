@@ -6,8 +6,8 @@ from functools import partial
 from typing import Annotated, TypedDict
 
 from agent.cluster.state.backends.server_calls import Datacenter
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import Permission, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import SignUserCall
 from agent.host.sidecars.scoped_chain import compile_in_scopes

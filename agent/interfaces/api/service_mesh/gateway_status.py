@@ -8,8 +8,8 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_agent
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.interfaces.analysis.gateway_listeners import ServedGateways, ServedListener
 from agent.interfaces.analysis.gateway_state import GatewayReader, GatewayState
 from agent.interfaces.api.common.endpoints import route

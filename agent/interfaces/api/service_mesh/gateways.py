@@ -4,8 +4,9 @@ from collections.abc import Iterable
 from typing import Annotated, NotRequired, TypedDict
 
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import by_agent, readable
-from agent.common.http.request import READ, ApiRequest, ApiResponse, json_response
+from agent.common.http.request import READ
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily

@@ -11,9 +11,9 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_rules
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.common.definitions.config_entry import canonical_permissions
-from agent.common.http.messages import TextHeaders
+from agent.common.http.messages import ApiRequest, ApiResponse, TextHeaders, json_response, require_applied
 from agent.common.http.permission import Precheck, by_handler, by_servers, readable
-from agent.common.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response, require_applied
+from agent.common.http.request import NOT_FOUND, READ
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.analysis.checks.intentions import write_findings
 from agent.interfaces.analysis.checks.policies import PolicyChecks

@@ -5,8 +5,8 @@ from collections.abc import Callable, Iterator, Mapping
 from typing import Annotated, Final, TypedDict
 
 from agent.cluster.state.backend import Backend
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import Precheck, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.query_descriptions import FLAG

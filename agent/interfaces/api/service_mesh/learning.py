@@ -11,8 +11,8 @@ from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.chain_check import offload
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.common.definitions.resources import TEXT_BYTES_MAX
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import ALL, Precheck, by_agent, by_handler, by_servers
-from agent.common.http.request import ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import EdgesGatherCall, LearnCall, ListPairsCall
 from agent.interfaces.analysis.access import Cell, read_access
 from agent.interfaces.analysis.checks.intentions import unregistered
@@ -36,9 +36,8 @@ from mesh.errors import InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.config_entry import CLUSTER_DEFAULTS
 from mesh.model.host_workloads import KIND_KEY
-from mesh.model.intention import WILDCARD, Intention
+from mesh.model.intention import IMPLIED_KEY, WILDCARD, Intention
 from mesh.model.learning import WHOLE_MESH, checked_scope, periods_of, scopes_for
-from mesh.model.neighbours import IMPLIED_KEY
 from mesh.model.pairs import DAY_S, SUCCEEDED, Pair, PairRow, format_day
 from mesh.model.query import GetConfigEntry, ListIntentions, ListNodeHealth, ReadOptions
 from mesh.names import fold

@@ -12,8 +12,9 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_apply
 from agent.common.definitions.owned import owned_notes, read_owned
 from agent.common.definitions.resources import TEXT_BYTES_MAX
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import by_agent
-from agent.common.http.request import READ, ApiRequest, ApiResponse, json_response, require_applied
+from agent.common.http.request import READ
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily
 from agent.interfaces.api.service_mesh.resource_writes import LARGE_READS, packed_within_limit, stored_by_name

@@ -6,8 +6,9 @@ from typing import Annotated, Final, NotRequired, TypedDict
 import trio
 
 from agent.cluster.state.backends.server_calls import Datacenter
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import Precheck, by_servers, readable
-from agent.common.http.request import NOT_FOUND, READ, ApiRequest, ApiResponse, json_response
+from agent.common.http.request import NOT_FOUND, READ
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import DeletePeeringCall, EstablishCall, GenerateTokenCall, StreamTimes, StreamTimesCall
 from agent.interfaces.api.common import response_types

@@ -5,8 +5,8 @@ from typing import Annotated, Final, TypedDict
 import trio
 
 from agent.cluster.state.backends.server_calls import Datacenter
+from agent.common.http.messages import FILTERED_HEADER, ApiRequest, ApiResponse, json_response
 from agent.common.http.permission import Need, Permission
-from agent.common.http.request import FILTERED_HEADER, ApiRequest, ApiResponse, json_response
 from agent.common.rpc.calls import PropagationCall
 from agent.host.propagation import HostPropagation
 from agent.interfaces.api.common.endpoints import Endpoints, route

@@ -11,17 +11,9 @@ from agent.cluster.state.chain_check import check_apply, offload, proposed_entri
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.common.definitions.access_faults import NOT_DROPPED
 from agent.common.definitions.resources import TEXT_BYTES_MAX, Accepted, ignored_notes, name_of
+from agent.common.http.messages import FILTERED_HEADER, ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import Need, Permission, Precheck, by_handler
-from agent.common.http.request import (
-    FILTERED_HEADER,
-    NOT_FOUND,
-    READ,
-    ApiRequest,
-    ApiResponse,
-    ResponseSpec,
-    json_response,
-    require_applied,
-)
+from agent.common.http.request import NOT_FOUND, READ, ResponseSpec
 from agent.interfaces.analysis.admission import Admission
 from agent.interfaces.analysis.arrivals import UNKNOWN_STATUS
 from agent.interfaces.analysis.certificate_notes import check_validity

@@ -22,7 +22,7 @@ from mesh.ca.leaf import pem_to_der
 from mesh.ca.rotation import without_old_roots
 from mesh.ca.svid import verify_svid
 from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, PermissionDenied, Refused
-from mesh.model.ca import LEAF_LIFETIME_S, CaConfig, IssuedLeaf
+from mesh.model.ca import BACKDATE_S, LEAF_LIFETIME_S, CaConfig, IssuedLeaf
 from mesh.model.command import CaRootsSet
 from tests.support.credentials.certificates import KEY, NOW_S
 from tests.support.credentials.root_rotation import rotate
@@ -31,7 +31,7 @@ from tests.support.state.state_backend import StateBackend, WallClock
 
 pytestmark = pytest.mark.slow
 
-LIFE_S = LEAF_LIFETIME_S + authority.BACKDATE_S
+LIFE_S = LEAF_LIFETIME_S + BACKDATE_S
 
 
 @pytest.fixture
@@ -195,7 +195,7 @@ async def test_old_leaf_is_served_through_an_outage_until_it_expires_and_never_a
     manager.hold("web")
     leaf = await manager.leaf("web")
     backend.down = True
-    await trio.sleep(LIFE_S - authority.BACKDATE_S - 10)
+    await trio.sleep(LIFE_S - BACKDATE_S - 10)
     assert manager.current("web") is leaf
     await trio.sleep(11)
     assert manager.current("web") is None

@@ -8,9 +8,10 @@ import trio
 
 from agent.cluster.state import overload
 from agent.cluster.state.overload import REPORTED_MAX, SLOTS, WAIT_S, Attempt, OverloadProtection, ReadSlots
+from agent.common.http.messages import ApiRequest, ApiResponse
 from agent.common.http.params import Params
 from agent.common.http.replies import begin, finish
-from agent.common.http.request import ApiRequest, ApiResponse, Route
+from agent.common.http.request import Route
 from agent.common.rpc.calls import Origin
 from agent.common.rpc.failures import error_to_failure, failure_to_error
 from agent.common.rpc.result_parts import PART_BYTES

@@ -4,7 +4,8 @@ import httpx
 import pytest
 import trio
 
-from agent.common.http.api_client import REQUEST_TIMEOUT_S, AgentClient, ApiError, Client
+from agent.common.http.api_basics import ApiError
+from agent.common.http.api_client import REQUEST_TIMEOUT_S, AgentClient, Client
 from mesh.errors import CODE_HEADER, Code, Unreachable
 
 QUERY = "/v1/query/aaaaaaaa-bbbb-cccc-dddd-eeeeeeeeeeee"

@@ -14,7 +14,8 @@ from hypothesis import strategies as st
 
 from agent.common.http.client_stream import ClientStream
 from agent.common.http.connection import HttpConnection
-from agent.common.http.request import ApiRequest, ApiResponse, Route, json_response, text_response
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, text_response
+from agent.common.http.request import Route
 from agent.common.http.router import Router
 from agent.common.http.settings import HttpLimits, HttpSettings
 from agent.common.http.watchers import Watchers

@@ -7,8 +7,9 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
+from agent.common.http.messages import ApiRequest, ApiResponse, query_headers
 from agent.common.http.params import PARAMS_MAX, Params
-from agent.common.http.request import ApiRequest, ApiResponse, Route, query_headers
+from agent.common.http.request import Route
 from agent.common.http.router import Router
 from mesh.errors import InvalidRequest
 from mesh.model.query import ReadMeta, ReadOptions

@@ -15,7 +15,8 @@ import trio.testing
 from cryptography.hazmat.primitives.asymmetric import ec
 
 from agent.common.http import server as http_server
-from agent.common.http.request import ApiRequest, ApiResponse, Route, text_response
+from agent.common.http.messages import ApiRequest, ApiResponse, text_response
+from agent.common.http.request import Route
 from agent.common.http.server import HttpServer, TcpListen, UnixListen
 from agent.common.http.settings import HttpLimits, HttpSettings
 from agent.common.telemetry import Metrics

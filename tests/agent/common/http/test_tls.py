@@ -9,7 +9,8 @@ from click.testing import CliRunner
 
 from agent.cli.main import cli
 from agent.common.config.values import AgentConfig, Ports, TlsListener
-from agent.common.http.request import ApiResponse, Route, json_response
+from agent.common.http.messages import ApiResponse, json_response
+from agent.common.http.request import Route
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpSettings
 from agent.common.http.tls import HttpsContexts, https_context

@@ -3,7 +3,7 @@
 import pytest
 
 from agent.common.rpc.port_tls import ConfiguredTls, Peer, PortTls, Shown
-from agent.common.rpc.tls_stream import PeerCertificate
+from agent.system.net.tls_stream import PeerCertificate
 from mesh.ca import agents, authority
 from mesh.ca.leaf import pem_to_der
 from mesh.errors import InvalidIdentity

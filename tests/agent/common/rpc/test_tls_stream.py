@@ -5,7 +5,7 @@ import ssl
 import pytest
 import trio
 
-from agent.common.rpc.tls_stream import TlsStream
+from agent.system.net.tls_stream import TlsStream
 from tests.agent.common.rpc.tls_contexts import tls_contexts
 
 

@@ -10,7 +10,8 @@ import trio.testing
 
 from agent.common.definitions import check_definition, service_definition
 from agent.host.checks.runner import FIRST_RUN_S_MAX, STARTS_MAX, CheckRunner
-from agent.host.services.local_state import LocalState, Source
+from agent.host.services.entries import Source
+from agent.host.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from mesh.errors import NotFound, Refused, Unreachable
 from mesh.model.catalog import Node, Service

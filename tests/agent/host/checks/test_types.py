@@ -15,7 +15,7 @@ from hyperframe.frame import GoAwayFrame
 
 from agent.common.definitions import check_definition
 from agent.host.checks.types.docker import ContainerOutputs
-from agent.host.checks.types.result import Tail
+from agent.system.commands import Tail
 from mesh.model.check import CheckStatus
 from tests.support.agents.processes import gone
 from tests.support.credentials.certificates import CA, KEY, LEAF, OTHER_KEY, key_pem, pem

@@ -19,7 +19,7 @@ from mesh.gateways.sockets import Member
 from mesh.gateways.status import gateway_status, problems_of
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Service
-from mesh.proxy.resources import ListenerKey
+from mesh.proxy.sidecar_config import ListenerKey
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.traffic.credentials import Credential

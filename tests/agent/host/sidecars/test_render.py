@@ -16,7 +16,8 @@ from agent.common.parsing.strict_json import MalformedJson
 from agent.host.sidecars.render_cache import upstreams_without_instances
 from mesh.authz import Policy, authorize
 from mesh.errors import Refused
-from mesh.http.path import PathPolicy
+from mesh.filters.rate_limit import RateLimit
+from mesh.http.path_policy import PathPolicy
 from mesh.model.catalog import Expose, ExposedPath, Node, Proxy, Service, TransparentProxy, Upstream, Weights
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.command import ConfigEntrySet, IntentionUpsert
@@ -33,7 +34,7 @@ from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.proxyconfig.validation import check
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.graph import by_name
-from mesh.traffic.policy import OutlierDetection, RateLimit
+from mesh.traffic.policy import OutlierDetection
 from tests.agent.host.sidecars.sidecar_inputs import API, HOST, PROXY, ROOTS, facts
 from tests.support.state.state_backend import MemoryBackend
 

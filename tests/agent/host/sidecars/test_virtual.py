@@ -12,8 +12,9 @@ from mesh.model.check import Check, ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import MODE_KEY, Intention
 from mesh.model.workload_ports import WORKLOAD_PORTS
+from mesh.proxy_settings import SERVICES_MAX
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
-from mesh.proxyconfig.virtual import SERVICES_MAX, VirtualListeners, virtual_services
+from mesh.proxyconfig.virtual import VirtualListeners, virtual_services
 from mesh.subscriptions.topics import sidecar_row
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.effective import traffic_config

@@ -29,7 +29,7 @@ from agent.server.state.edge_board import (
     POLL_S,
     EdgeCollector,
 )
-from mesh.authz.observed import Edge, ObservedListener
+from mesh.authz.edges import Edge, ObservedListener
 from mesh.errors import LimitExceeded, NotLeader, Refused, Unreachable
 from mesh.proxy.tap import TapFilter, Tapped, TapRecord, TapRequest
 from mesh.proxy.target_report import TargetReport

@@ -9,7 +9,7 @@ from agent.dataplane.io.sockets import listen
 from agent.dataplane.upstream.dialed import dial_socket
 from agent.host.workers.socket_table import SocketTable
 from mesh.errors import ConfigError
-from mesh.proxy.resources import ListenerKey
+from mesh.proxy.sidecar_config import ListenerKey
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
 

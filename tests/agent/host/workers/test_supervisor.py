@@ -17,8 +17,7 @@ from agent.host.workers import supervisor as supervisor_module
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.runtime import Runtime
 from mesh.errors import Refused, Unreachable
-from mesh.proxy.resources import ListenerKey
-from mesh.proxy.sidecar_config import OutboundListener, TargetConfig, WorkerConfig
+from mesh.proxy.sidecar_config import ListenerKey, OutboundListener, TargetConfig, WorkerConfig
 from tests.support import crashes
 from tests.support.agents.clusters import until
 from tests.support.agents.processes import gone, is_alive

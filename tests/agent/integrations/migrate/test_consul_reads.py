@@ -3,7 +3,7 @@
 import httpx
 import pytest
 
-from agent.common.http.api_client import ApiError
+from agent.common.http.api_basics import ApiError
 from agent.integrations.migrate.cluster import Cluster
 from agent.integrations.migrate.source import (
     read_entries,

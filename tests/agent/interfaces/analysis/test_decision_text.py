@@ -4,8 +4,7 @@ import pytest
 
 from agent.interfaces.analysis.decision_text import decision_reason
 from mesh.authz.verdict import Verdict
-from mesh.model.intention import Intention
-from mesh.model.neighbours import IMPLIED_KEY
+from mesh.model.intention import IMPLIED_KEY, Intention
 
 
 @pytest.mark.parametrize("outcome", ["allow", "deny", "allow by policy default/reads", "deny by policy default/writes"])

@@ -14,6 +14,7 @@ from mesh.model.catalog import Node, Proxy, Service, ServicePort
 from mesh.model.command import FormatsBegin, Register
 from mesh.model.formats import LEVEL
 from mesh.model.query import ReadOptions
+from mesh.model.sites import REDIRECT_PREFIX, SITE_PREFIX
 from tests.support.credentials.secrets import secret
 from tests.support.gateways import gateway_api
 from tests.support.gateways.ingresses import HOST, ingress, ingress_class, path
@@ -274,12 +275,12 @@ async def test_a_working_site_of_mesh_expose_has_no_finding(mesh, service, port)
     ports = ServicePort("http", 8080, default=True), ServicePort("admin", 9090)
     proxy = Proxy("cart", local_service_port=8080, local_service_ports=ports)
     await add(mesh, Service("cart-proxy", "cart-proxy", kind="connect-proxy", port=21000, proxy=proxy))
-    name, host = f"{sites.SITE_PREFIX}shop.example", "shop.example"
+    name, host = f"{SITE_PREFIX}shop.example", "shop.example"
     site = (
         gateway_api.resource("Gateway", "edge", sites.gateway_spec()),
         gateway_api.resource("ListenerSet", name, sites.listeners_spec(host, "edge")),
         gateway_api.resource("HTTPRoute", name, sites.route_spec(host, {"/": (service, port)})),
-        gateway_api.resource("HTTPRoute", sites.REDIRECT_PREFIX + host, sites.redirect_spec(host, "edge")),
+        gateway_api.resource("HTTPRoute", REDIRECT_PREFIX + host, sites.redirect_spec(host, "edge")),
         json.loads(secret(name=name)),
     )
     assert await codes(mesh, *site, intentions(others="deny", edge="allow") | {"Name": service}) == []

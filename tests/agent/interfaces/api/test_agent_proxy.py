@@ -9,7 +9,8 @@ import trio
 from click.testing import CliRunner
 
 from agent.cli.main import cli
-from agent.common.http.request import ApiResponse, Route
+from agent.common.http.messages import ApiResponse
+from agent.common.http.request import Route
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpSettings
 from agent.host.sidecars import Problem

@@ -2,9 +2,9 @@
 
 from agent.cluster.acl.own_tokens import OwnTokens
 from agent.common.config.acl import AclTokens
+from agent.common.http.messages import ApiRequest
 from agent.common.http.params import Params
 from agent.common.http.replies import begin, finish
-from agent.common.http.request import ApiRequest
 from agent.interfaces.api.local.tokens import AgentTokensApi
 
 

@@ -5,8 +5,8 @@ import trio
 import trio.testing
 
 from agent.cluster.state.read_cache import ENTRIES_MAX, ReadCache
+from agent.common.http.messages import ApiRequest, ApiResponse
 from agent.common.http.params import Params
-from agent.common.http.request import ApiRequest, ApiResponse
 from agent.interfaces.api.discovery.health import HealthApi
 from agent.system.runtime import Runtime
 from mesh.errors import NoLeader

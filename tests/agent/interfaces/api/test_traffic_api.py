@@ -7,13 +7,13 @@ import yaml
 from msgspec.structs import replace
 
 from agent.common.definitions.resources import read_resources
+from agent.common.http.messages import ApiRequest
 from agent.common.http.params import Params
-from agent.common.http.request import ApiRequest
 from agent.common.parsing.strict_json import MalformedJson
 from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.api.observability.traffic import TrafficApi
 from mesh.authz.coverage import describe_gaps
-from mesh.authz.observed import Edge, ObservedListener
+from mesh.authz.edges import Edge, ObservedListener
 from mesh.errors import InvalidRequest, Refused
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import ConfigEntrySet, EntriesApply, IntentionUpsert, Register

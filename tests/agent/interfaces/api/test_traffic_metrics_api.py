@@ -6,8 +6,8 @@ import time
 import pytest
 import trio
 
+from agent.common.http.messages import ApiRequest
 from agent.common.http.params import Params
-from agent.common.http.request import ApiRequest
 from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.api.observability.egress import EgressApi
 from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi

@@ -6,8 +6,9 @@ from contextlib import asynccontextmanager, suppress
 import pytest
 import trio
 
+from agent.common.http.messages import ApiResponse
 from agent.common.http.permission import PUBLIC
-from agent.common.http.request import ApiResponse, Route
+from agent.common.http.request import Route
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpLimits, HttpSettings
 from agent.interfaces.analysis.checks import users

@@ -14,8 +14,8 @@ import trio
 import trio.testing
 
 from agent.common.config.values import BackupSchedule
+from agent.common.http.messages import ApiRequest
 from agent.common.http.params import Params
-from agent.common.http.request import ApiRequest
 from agent.common.telemetry import Metrics
 from agent.interfaces.analysis.checks.servers import ServerBackups, check_backups
 from agent.interfaces.api.operations.diagnostics import DiagnosticsApi

@@ -7,13 +7,12 @@ from msgspec.structs import replace
 from agent.server.ca.duties import ROOT_LOADING_S, CertificateAuthority
 from agent.server.ca.revocations import revocation_gaps, revoke_certificates
 from agent.system.runtime import Runtime
-from mesh.ca import authority
 from mesh.ca.holders import REVOCATIONS_MAX, WHOLE_HOST, holder_of, revocations_of
 from mesh.ca.leaf import OUTAGE_S, check_issued, create_csr, is_outdated, pem_to_der, renewal_window_s
 from mesh.ca.svid import verify_chain
 from mesh.errors import InvalidIdentity, LimitExceeded, NoLeader, OutcomeUnknown, Refused
 from mesh.model.agent_tls import AgentTls
-from mesh.model.ca import LEAF_LIFETIME_S, CaConfig
+from mesh.model.ca import BACKDATE_S, LEAF_LIFETIME_S, CaConfig
 from mesh.model.command import COMMAND_CODEC, AgentTlsSet, CaRootsSet, FormatsBegin, Rejected
 from mesh.model.formats import LEVEL
 from mesh.model.query import GetCaConfig, GetCaRoots, result_codec
@@ -119,7 +118,7 @@ async def test_a_signed_leaf_is_valid_for_72_hours_under_the_root(autojump_clock
     identity = service_spiffe_id(server.roots().trust_domain, "dc1", "web")
     pem = server.roots().roots[0].root_cert_pem
     check_issued(issued, KEY, identity=identity, roots_pem=[pem], now_s=NOW_S)
-    assert issued.valid_before_s - issued.valid_after_s == LEAF_LIFETIME_S + authority.BACKDATE_S
+    assert issued.valid_before_s - issued.valid_after_s == LEAF_LIFETIME_S + BACKDATE_S
     serials = {(await server.authority.sign(web_csr(server))).serial_number for _ in range(5)}
     assert len(serials) == 5
 
@@ -202,7 +201,7 @@ async def test_changing_the_leaf_ttl_keeps_the_root(autojump_clock):
     assert shown.settings == {"LeafCertTTL": "72h", "IntermediateCertTTL": "8760h", "RootCertTTL": "87600h"}
     await server.authority.configure(replace(shown, settings=shown.settings | {"LeafCertTTL": "2h"}))
     issued = await server.authority.sign(web_csr(server))
-    assert issued.valid_before_s - issued.valid_after_s == 2 * 3600 + authority.BACKDATE_S
+    assert issued.valid_before_s - issued.valid_after_s == 2 * 3600 + BACKDATE_S
     assert (server.roots().roots[0], server.fsm.store.roots.index) == (root, index)
     with pytest.raises(Refused, match="ModifyIndex did not match existing"):
         await server.authority.configure(replace(shown, settings={"LeafCertTTL": "3h"}))

@@ -8,9 +8,9 @@ import trio
 
 from agent.common.rpc import frames
 from agent.common.rpc.calls import DeletePeeringCall, EstablishCall, GenerateTokenCall
-from agent.common.rpc.tls_stream import TlsStream
 from agent.server.peering import port as port_module
 from agent.server.peering.connection import tls_context
+from agent.system.net.tls_stream import TlsStream
 from mesh.errors import InvalidRequest, Refused
 from mesh.model.command import Deregister
 from mesh.model.remotes import Origin
