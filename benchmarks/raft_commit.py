@@ -21,10 +21,11 @@ from pathlib import Path
 
 import trio
 
-from agent.server.raft.driver import LeadershipChanged, RaftDriver
+from agent.server.raft.driver import RaftDriver
 from agent.server.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore
 from mesh.errors import MeshError
 from mesh.raft.config import RaftConfig
+from mesh.raft.ready import LeadershipChanged
 
 NAMES = ("a", "b", "c")
 PORT = 18470
@@ -62,6 +63,8 @@ def make_driver(name: str, folder: Path, send: Callable[[str, bytes], None], *, 
         send=send,
         rng=random.Random(name),
         on_leadership=ignore,
+        name_of=str,
+        on_loaded=lambda _: None,
     )
 
 

@@ -15,7 +15,6 @@ class Cause(StrEnum):
     # Of a proxy
     ADDRESS_NOT_LOCAL = auto()
     CERTIFICATE_DENIED = auto()
-    EGRESS_IGNORED = auto()
     ENVOY_DENIED = auto()
     ENVOY_REJECTED = auto()
     JWKS_FETCH = auto()

@@ -74,7 +74,7 @@ from agent.system.runtime import Runtime
 from agent.system.server_contact import ServerContact
 from agent.system.version import CONSUL_API_VERSION
 from mesh.acl.owners import name_of
-from mesh.errors import ConfigError, MeshError, PermissionDenied
+from mesh.errors import ConfigError, MeshError
 from mesh.gateways.key_access import require_file_key
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined
 from mesh.model.authors import Author, Grant
@@ -148,13 +148,13 @@ class Host:
         cluster_size: Callable[[], int],
         time: ClusterTime,
         servers: ServerList,
-        requests: OpenRequests | None = None,
-        file_token: Callable[[], str] = str,
-        acls_enforced: Callable[[], bool] = bool,
-        is_rejected: Callable[[], bool] = bool,
-        has_leader: Callable[[], bool] = lambda: True,
-        lag_s: Callable[[], float] = float,
-        host_token: HostToken | None = None,
+        requests: OpenRequests,
+        file_token: Callable[[], str],
+        acls_enforced: Callable[[], bool],
+        is_rejected: Callable[[], bool],
+        has_leader: Callable[[], bool],
+        lag_s: Callable[[], float],
+        host_token: HostToken,
     ) -> None:
         self._host_token = host_token
         self._config = config
@@ -272,7 +272,7 @@ class Host:
         self.pairs = self._make_pairs(backend, time)
         self._edges = self._make_edges(polls, cluster_size)
 
-    def _set_up_records(self, backend: Datacenter, time: ClusterTime, requests: OpenRequests | None) -> None:
+    def _set_up_records(self, backend: Datacenter, time: ClusterTime, requests: OpenRequests) -> None:
         """Create the parts with which the host runs its services without a server."""
         node, token, folder = self.node, self._host_token, None if self._config.dev_mode else self.data_dir
         index = self._rule_index = RuleIndex(self.data_dir and self.data_dir / "rule-index")
@@ -281,9 +281,7 @@ class Host:
         self.stored: StoredInputs = StoredInputs(
             self.contact, journal, may_write=lambda: index.is_stored, after_write=index.sync
         )
-        self.records: ServiceRecords = ServiceRecords(
-            self.stored, time.unix_time_s, lambda: token.secret if token else ""
-        )
+        self.records: ServiceRecords = ServiceRecords(self.stored, time.unix_time_s, lambda: token.secret)
         tokens = StoredInputs(self.contact, None if folder is None else Journal(folder / REGISTRANTS_FILE, owner))
         is_enabled = self._config.acl.down_policy != "deny"
         self.registrants: Registrants = Registrants(backend, tokens, time.unix_time_s, is_enabled=is_enabled)
@@ -449,7 +447,7 @@ class Host:
             node=self._config.node_name,
         )
 
-    def _make_credentials(self, backend: Datacenter, time: ClusterTime, requests: OpenRequests | None) -> Credentials:
+    def _make_credentials(self, backend: Datacenter, time: ClusterTime, requests: OpenRequests) -> Credentials:
         rng, node = self._runtime.random_source("credentials"), self._config.node_name
         self._certificate_dirs = self._config.certificate_dirs
         authorize = partial(authorize_file, self.state, requests, self.owners.is_external)
@@ -577,9 +575,8 @@ class Host:
             nursery.start_soon(self._keep_running, "workload restarts", self.workloads.driver.follow_restarts)
             nursery.start_soon(self._keep_running, "workload holds", self.workloads.drains.follow_holds)
             nursery.start_soon(self._keep_running, "automatic sidecars", self.auto_sidecars.follow_listeners)
-            if self._host_token is not None:
-                follow_names = partial(self._owned_names.run, self._host_token, self._runtime.random_source("names"))
-                nursery.start_soon(self._keep_running, "owned names", tracked(follow_names))
+            follow_names = partial(self._owned_names.run, self._host_token, self._runtime.random_source("names"))
+            nursery.start_soon(self._keep_running, "owned names", tracked(follow_names))
             confirm_tokens = partial(self.registrants.run, self._runtime.random_source("registrants"))
             nursery.start_soon(self._keep_running, "registrants", confirm_tokens)
             nursery.start_soon(self._keep_running, "denial monitor", self.denials.run)
@@ -640,7 +637,7 @@ class Host:
 
 
 async def authorize_file(
-    state: LocalState, requests: OpenRequests | None, is_external: Callable[[str], bool], use: Use
+    state: LocalState, requests: OpenRequests, is_external: Callable[[str], bool], use: Use
 ) -> None:
     """Raise a MeshError unless the token that has chosen a key has what the key's rule requires.
 
@@ -650,7 +647,5 @@ async def authorize_file(
     tenant = state.tenants.get(fold(use.proxy_id))
     author = use.author or Author(token=state.token_of(use.proxy_id), grant=tenant.grant if tenant else Grant())
     if needed and not author.grant.writes_all:
-        if requests is None:
-            raise PermissionDenied("Permission denied: this host cannot look up ACL tokens")
         grant = await requests.grant(author.token or None)
         require_file_key(grant.require(), use.ref, needed)

@@ -135,7 +135,7 @@ class AgentCertificate:
         rng: random.Random,
         gossip_keys: Callable[[], Sequence[bytes]],
         tell: Callable[[], None],
-        on_failure: Callable[[], None] = lambda: None,
+        on_failure: Callable[[], None],
     ) -> None:
         """Create the task. `tell` is called whenever the agent obtains a certificate, and `on_failure` if it cannot."""
         self._on_failure = on_failure

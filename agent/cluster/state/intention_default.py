@@ -47,7 +47,7 @@ class IntentionDefault:
         *,
         own: IntentionAction | None,
         data_dir: str,
-        inputs: StoredInputs | None = None,
+        inputs: StoredInputs,
     ) -> None:
         """Create the task. `own` is the default intention policy in this agent's configuration, or None if unset.
 
@@ -60,7 +60,7 @@ class IntentionDefault:
         self._stored = self._load()
         self._subscribers = Subscribers[[]]()
         self.of_cluster: IntentionAction | None = None  # None until a server has responded, or the host is cut off
-        self._inputs = inputs or StoredInputs()
+        self._inputs = inputs
         self._inputs.contact.changes.add(self._use_stored)
 
     @property

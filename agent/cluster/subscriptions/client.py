@@ -69,8 +69,8 @@ class SubscriptionClient:
         *,
         node_id: str,
         member_count: Callable[[], int],
-        node: str = "",
-        settle: Callable[[], Awaitable[Report]] | None = None,
+        node: str,
+        settle: Callable[[], Awaitable[Report]],
     ) -> None:
         """Create the client. `member_count` returns the cluster's size, over which reconnections are spread.
 
@@ -211,8 +211,7 @@ class SubscriptionClient:
                 async with trio.open_nursery() as nursery:
                     nursery.start_soon(self._send_requests, self._connection.stream)
                     nursery.start_soon(self._receive_batches, self._connection.stream)
-                    if self._settle is not None:
-                        nursery.start_soon(self._report_on_marks, self._settle)
+                    nursery.start_soon(self._report_on_marks)
                     await self._wait_for_preferred_server(server)
                     self._end_soon()
         except* ProtocolError as group:
@@ -244,12 +243,12 @@ class SubscriptionClient:
             if best is not None and best.node_id != server.node_id:
                 return
 
-    async def _report_on_marks(self, settle: Callable[[], Awaitable[Report]]) -> None:
+    async def _report_on_marks(self) -> None:
         while True:
             await self._has_mark.wait()
             mark, report, self._has_mark = self._mark, Report(), trio.Event()
             with trio.move_on_after(REPORT_S):
-                report = replace(await settle(), mark=mark)
+                report = replace(await self._settle(), mark=mark)
             self._report = report
             self.subscriber.barrier()
             self.wake()

@@ -51,13 +51,6 @@ class Origin(msgspec.Struct, frozen=True):
         path = "".join(f"[{key}]" if isinstance(key, int) else f".{key}" for key in self.keys).lstrip(".")
         return f"{self.document.name}:{f'{line}:' if line else ''} {path}"
 
-    def down_to(self, key: str) -> "Origin":
-        """Return the position of the least deeply nested `key` inside this value, or else this position."""
-        value: Any = self.document.tree
-        for step in self.keys:
-            value = value[step]
-        return Origin(self.document, (*self.keys, *path_to(value, key)))
-
 
 def path_to(value: object, key: str, parent: object = None) -> Keys:
     """Return the path of `key` in a parsed value, or (). Prefer that in the object `parent`, and then the shortest."""

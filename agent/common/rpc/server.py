@@ -106,19 +106,18 @@ class RpcServer:
         handler: Handler,
         *,
         receive_raft: RaftReceiver,
-        context: ssl.SSLContext | None = None,
         connections_per_ip_max: int = CONNECTIONS_PER_IP_MAX,
         handshake_s: float = HANDSHAKE_DEADLINE_S,
-        unix_time_s: Callable[[], float] = float,
-        tls: PortTls | None = None,
-        name_of: Callable[[str], str] = lambda _: "",
+        unix_time_s: Callable[[], float],
+        tls: PortTls,
+        name_of: Callable[[str], str],
         node_id: str = "",
         connections_max: int | None = None,
-        is_server_host: Callable[[str], bool] = lambda _: False,
-        serve_subscriptions: SubscriptionHandler | None = None,
-        host_time_s: Callable[[], float] = float,
+        is_server_host: Callable[[str], bool],
+        serve_subscriptions: SubscriptionHandler,
+        host_time_s: Callable[[], float],
         is_exposed: bool = False,
-        patient: PatientQueue | None = None,
+        patient: PatientQueue,
     ) -> None:
         """Create the server.
 
@@ -127,8 +126,7 @@ class RpcServer:
         - `connections_per_ip_max` limits the connections from one IP address (0 means no limit). It may be changed
           later.
         - `unix_time_s` and `host_time_s` return the times that the server reports in a `Pong`.
-        - If `tls` is given, both TLS and plaintext are accepted, and `tls` authenticates the peers that use TLS. If
-          `context` is given instead, all peers must use TLS.
+        - Both TLS and plaintext are accepted. `tls` authenticates the peers that use TLS.
         - `name_of` maps a server ID to its node name, or to "" if that is unknown.
         - `node_id` is this server's ID. If it is set, Raft connections addressed to another server are rejected.
         - `connections_max` limits all connections together. By default it follows from the host's resources.
@@ -138,7 +136,7 @@ class RpcServer:
           found the cluster, which then creates the CA.
         - `patient` admits the agents of a large cluster when they reconnect.
         """
-        self.patient = patient or PatientQueue()
+        self.patient = patient
         self._is_outsider: Callable[[str], bool] = lambda host: is_exposed and not is_server_host(host)
         self._serve_subscriptions = serve_subscriptions
         self._unix_time_s = unix_time_s
@@ -146,14 +144,12 @@ class RpcServer:
         self._handshake_s = handshake_s
         self._handler = handler
         self._receive_raft = receive_raft
-        self._context = context
         self._tls = tls
         self._name_of = name_of
         self._node_id = node_id
         self._open: dict[trio.CancelScope, _Opened] = {}
-        self._requires_mtls = tls is not None and tls.is_closed
-        if tls is not None:
-            tls.subscribe(self._recheck_connections)
+        self._requires_mtls = tls.is_closed
+        tls.subscribe(self._recheck_connections)
         self._limits = ConnectionLimits(connections_per_ip_max, connections_max, is_server_host)
         self._callers: set[_ServerConnection] = set()
         self._is_draining = False
@@ -281,14 +277,11 @@ class RpcServer:
         self, plain: trio.SocketStream, timeout: trio.CancelScope, peer: str, *, is_reserved: bool
     ) -> tuple[trio.abc.Stream, PeerCertificate | None]:
         """Perform the TLS handshake if the peer uses TLS. Return the stream and the peer's certificate, if any."""
-        context = self._context
         await trio.lowlevel.wait_readable(plain.socket)
         await OPENING_AND_CLOSING.enter()
-        if self._tls is not None:
-            first = await plain.socket.recv(1, socket.MSG_PEEK)
-            context = self._tls.context if first == TLS_RECORD else None
-        if context is None:
+        if await plain.socket.recv(1, socket.MSG_PEEK) != TLS_RECORD:
             return plain, None
+        context = self._tls.context
         hello = await plain.receive_some(HELLO_READ_BYTES)
         pace = HandshakePace(hello)
         if pace.is_patient and not is_reserved:  # waiting would occupy the room that is kept for Raft
@@ -308,8 +301,6 @@ class RpcServer:
 
     def _authenticate(self, certificate: PeerCertificate | None, purpose: Purpose, peer: str) -> tuple[Caller, str]:
         """Authenticate a peer. Return its identity and the reason to reject it, which is "" if it is allowed."""
-        if self._tls is None:
-            return UNKNOWN, ""
         try:
             caller = OUTSIDER if certificate is None and self._is_outsider(peer) else self._tls.caller(certificate)
         except InvalidIdentity as error:
@@ -319,7 +310,7 @@ class RpcServer:
 
     def _handle_call(self, peer: str, body: bytes, caller: Caller) -> Awaitable[bytes]:
         """Serve a call. An agent that is too old may make only those by which it is admitted after its upgrade."""
-        reason = "" if self._tls is None else self._tls.release_problem(caller, peer)
+        reason = self._tls.release_problem(caller, peer)
         if reason and not is_self_authenticating(CALLS.decode(body)):
             self._repeats.warning("too old", "rejected a call from %s: %s", peer, reason)
             raise Refused(reason)
@@ -332,10 +323,10 @@ class RpcServer:
         stay, because they can only request a certificate. The calls under a withdrawn CA get the same time,
         because one of them may have withdrawn it.
         """
-        required_before, self._requires_mtls = self._requires_mtls, self._tls is not None and self._tls.is_closed
+        required_before, self._requires_mtls = self._requires_mtls, self._tls.is_closed
         for scope, (peer, caller, certificate, calls, purpose) in list(self._open.items()):
             current, reason = self._authenticate(certificate, purpose, peer)
-            is_withdrawn = calls and certificate and self._tls and not self._tls.has_root_of(certificate)
+            is_withdrawn = calls and certificate and not self._tls.has_root_of(certificate)
             if is_withdrawn or (certificate is None and self._requires_mtls and not required_before):
                 if calls is not None:
                     calls.is_draining = True
@@ -366,8 +357,6 @@ class RpcServer:
             frames.release()
 
     async def _serve_subscriber(self, stream: trio.abc.Stream, plain: trio.SocketStream, caller: Caller) -> None:
-        if self._serve_subscriptions is None:
-            raise ProtocolError("this server does not serve subscriptions")
         frames = FrameStream(
             stream, frame_bytes_max=CALL_BYTES_MAX, buffered_bytes_max=0, unfinished=self._unfinished, gate=REQUESTS
         )

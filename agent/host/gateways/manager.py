@@ -48,9 +48,7 @@ def group_of(service: Service) -> str:
 class GatewayManager:
     """The manager of all gateways of this agent. They are keyed by their group. `scoped` is as in `ClusterInputs`."""
 
-    def __init__(
-        self, host: GatewayHost, backend: Datacenter, *, scoped: bool, rule_index: RuleIndex | None = None
-    ) -> None:
+    def __init__(self, host: GatewayHost, backend: Datacenter, *, scoped: bool, rule_index: RuleIndex) -> None:
         self._host = host
         self._backend = backend
         self._cluster = ClusterInputs(

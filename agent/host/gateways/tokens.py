@@ -38,7 +38,7 @@ class GatewayTokens:
         self,
         state: LocalState,
         backend: Datacenter,
-        requests: OpenRequests | None,
+        requests: OpenRequests,
         acls_enforced: Callable[[], bool],
         host_token: HostToken | None = None,
     ) -> None:
@@ -117,8 +117,7 @@ class GatewayTokens:
             self._stale = trio.Event()
             is_current = await self._follow_host_token()
             with ExitStack() as watches:
-                if self._requests is not None:
-                    await self._look_up(self._requests, self._secrets, watches)
+                await self._look_up(self._requests, self._secrets, watches)
                 for service in filter(self._is_replaceable, self._state.services() if self._lost else ()):
                     await self._replace(service)
                 with trio.move_on_at(tick_after(LOOK_S if self._secrets or not is_current else math.inf)):

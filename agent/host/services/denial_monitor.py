@@ -36,7 +36,7 @@ _OWNERS: Final[Codec[dict[bytes, TokenOwner]]] = Codec(dict[bytes, TokenOwner])
 class DenialMonitor:
     """The denied requests of this host's services."""
 
-    def __init__(self, node: str, requests: OpenRequests | None, stored: StoredInputs) -> None:
+    def __init__(self, node: str, requests: OpenRequests, stored: StoredInputs) -> None:
         self.stored = stored
         self._node, self._requests = node, requests
         self._services = DeniedServices(node, {})
@@ -56,12 +56,10 @@ class DenialMonitor:
 
     def note_registration(self, secret: str, services: Iterable[Service]) -> None:
         """Note that a token has registered these services. Its permissions are cached, unless no server responds."""
-        if secret and self._requests is not None and (grant := self._requests.cached_grant(secret)) and grant.rights:
+        if secret and (grant := self._requests.cached_grant(secret)) and grant.rights:
             self._set_rights(secret, grant.rights, map(name_of, services))
 
     def _look_up(self, secret: str) -> None:
-        if self._requests is None:
-            return
         if (grant := self._requests.cached_grant(secret)) and grant.rights:
             self._set_rights(secret, grant.rights)
             return
@@ -110,7 +108,7 @@ class DenialMonitor:
             while True:
                 await self._has_pending.wait()
                 self._has_pending = trio.Event()
-                while self._pending and self._requests is not None:
+                while self._pending:
                     secret, _ = self._pending.popitem()
                     if rights := (await self._requests.grant(secret)).rights:
                         self._set_rights(secret, rights)

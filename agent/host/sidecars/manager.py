@@ -50,12 +50,11 @@ from agent.host.sidecars.stored_results import StoredResults
 from agent.host.sidecars.tracing import Tracing
 from agent.host.workers.usage import ServiceUsage
 from agent.system.net.addresses import join_address
-from agent.system.net.listening import is_local, without_listener
+from agent.system.net.listening import without_listener
 from agent.system.runtime import Runtime
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import poll_on_ticks
 from agent.system.turn import Turn
-from mesh.acl.tenants import Tenants
 from mesh.causes import Cause, Caused, as_caused, restate
 from mesh.effective.config import EffectiveConfig
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
@@ -122,21 +121,21 @@ class SidecarManager:
         runtime: Runtime,
         host: HostInputs,
         tracing: Tracing,
-        key_sets: KeySets | None = None,
-        expose_checks: ExposeChecks = lambda _services: {},
+        key_sets: KeySets,
+        expose_checks: ExposeChecks,
         intention_default: IntentionDefault | None = None,
-        isolation: Isolation | None = None,
+        isolation: Isolation,
         usage: ServiceUsage | None = None,
         scoped: bool = True,
         credentials: Credentials | None = None,
         external: ExternalProxies | None = None,
-        rule_index: RuleIndex | None = None,
-        wait_for_callers: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint,
-        addresses_file: Path | None = None,
-        stored: StoredInputs | None = None,
+        rule_index: RuleIndex,
+        wait_for_callers: Callable[[], Awaitable[object]],
+        addresses_file: Path | None,
+        stored: StoredInputs,
         local: LocalInstances | None = None,
-        records: ServiceRecords | None = None,
-        boot_gate: BootGate | None = None,
+        records: ServiceRecords,
+        boot_gate: BootGate,
     ) -> None:
         """Create the manager.
 
@@ -160,10 +159,10 @@ class SidecarManager:
         self._usage = usage
         self.addresses = StoredAddresses(addresses_file)
         self._external = external
-        self._boot_gate = boot_gate or BootGate()
-        self._isolation = isolation or Isolation(Tenants("", (), is_local), acls_enforced=bool)
-        self._stored = stored or StoredInputs()
-        self._records = records or ServiceRecords(self._stored, runtime.unix_time_s)
+        self._boot_gate = boot_gate
+        self._isolation = isolation
+        self._stored = stored
+        self._records = records
         self._cluster = ClusterInputs(
             backend,
             host.datacenter,
@@ -176,7 +175,7 @@ class SidecarManager:
             local=local,
         )
         self._standby = Standby(self._records, self._cluster, leaves, lambda: self._host)
-        self._key_sets = key_sets or KeySets(rng)
+        self._key_sets = key_sets
         self._credentials, enforced = credentials, self._isolation.acls_enforced
         self._renderer = CachedRenderer(self._cluster, host, self._key_sets, credentials, enforced, runtime.unix_time_s)
         self._divided = supervisor if isinstance(supervisor, DividedPlane) else None

@@ -37,8 +37,8 @@ class HostWorkers:
         workers: int,
         drain_time_s: float,
         clock_ahead_s: Callable[[], float],
-        broker: BrokerClient | None = None,
-        before_drain: BeforeDrain | None = None,
+        broker: BrokerClient | None,
+        before_drain: BeforeDrain | None,
         scales: bool = False,
         has_drain_time: bool = False,
     ) -> None:

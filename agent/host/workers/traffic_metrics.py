@@ -49,9 +49,9 @@ class TrafficMetricsReader:
         certificate_ends: Callable[[], dict[str, float]],
         silent: Callable[[], tuple[Silent, ...]],
         external: ExternalTraffic,
-        on_denied: Callable[[set[tuple[str, str]]], None] = lambda _: None,
-        sidecars: Callable[[], Iterable[SidecarConfig]] = tuple,
-        denied_requests: Callable[[], tuple[DeniedRequests, ...]] = tuple,
+        on_denied: Callable[[set[tuple[str, str]]], None],
+        sidecars: Callable[[], Iterable[SidecarConfig]],
+        denied_requests: Callable[[], tuple[DeniedRequests, ...]],
     ) -> None:
         self._denied_requests = denied_requests
         self._sidecars = sidecars

@@ -46,13 +46,12 @@ _HEADERS: Final = (
 class Pages:
     """The HTTP routes that serve the web UI under its configured path and redirect browsers there from `/`."""
 
-    def __init__(self, config: AgentConfig, intention_policy: Callable[[], str] | None = None) -> None:
+    def __init__(self, config: AgentConfig, intention_policy: Callable[[], str]) -> None:
         """Read the web UI's static files into memory.
 
-        `intention_policy` is a function that returns the default intention policy to show, "allow" or "deny". If it is
-        None, the UI shows the policy from `config`.
+        `intention_policy` is a function that returns the default intention policy to show, "allow" or "deny".
         """
-        self._intention_policy = intention_policy or (lambda: config.default_intention_policy)
+        self._intention_policy = intention_policy
         self._base = config.ui.content_path
         files = {name: file.read_bytes() for name, file in _files(resources.files("agent.interfaces.ui") / "static")}
         settings = {

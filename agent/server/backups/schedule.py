@@ -46,9 +46,9 @@ class ScheduledBackups:
         series: Callable[[], str],
         capture: Callable[[], Awaitable[Captured]],
         unix_time_s: Callable[[], float],
-        trust: Callable[[], object] = tuple,
-        recovery_key: Callable[[], str] = str,
-        on_newest: Callable[[Path], object] = str,
+        trust: Callable[[], object],
+        recovery_key: Callable[[], str],
+        on_newest: Callable[[Path], object],
     ) -> None:
         """Create the task.
 

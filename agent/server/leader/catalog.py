@@ -119,9 +119,9 @@ class CatalogReconciler:
         members: Callable[[], tuple[Member, ...]],
         datacenter: str,
         own_name: str,
-        reconnect: Callable[[Sequence[Member]], Awaitable[set[str]]] | None = None,
+        reconnect: Callable[[Sequence[Member]], Awaitable[set[str]]],
         reconnect_timeout_s: float = LAN.reconnect_timeout_s,
-        responding: Callable[[Sequence[Member]], Awaitable[list[Member]]] | None = None,
+        responding: Callable[[Sequence[Member]], Awaitable[list[Member]]],
     ) -> None:
         self._responding = responding
         self._reconnect_timeout_s = reconnect_timeout_s
@@ -171,7 +171,7 @@ class CatalogReconciler:
                     await self._reconcile_pending()
                 if trio.current_time() >= proof_at:
                     await self.prove_addresses()
-                    proof_at = tick_after(PROOF_INTERVAL_S) if self._responding else math.inf
+                    proof_at = tick_after(PROOF_INTERVAL_S)
             except MeshError as error:
                 level = logging.DEBUG if isinstance(error, NotLeader | OutcomeUnknown) else logging.ERROR
                 _LOG.log(level, "reconciling the catalog failed, trying again: %s", error)
@@ -181,12 +181,12 @@ class CatalogReconciler:
                 await poll_on_ticks(self._has_unscanned_services, PROOF_INTERVAL_S, self._event_arrived)
 
     def _has_unscanned_services(self) -> bool:
-        return self._responding is not None and self._scanned_index != self._store.catalog.indexes.services
+        return self._scanned_index != self._store.catalog.indexes.services
 
     async def prove_addresses(self) -> None:
         """Note which hosts with discovered addresses respond at their address. See `mesh.model.discovered`."""
         catalog, turn, due = self._store.catalog, Turn(), dict[str, Member]()
-        if not self._responding or self._scanned_index == (index := catalog.indexes.services):
+        if self._scanned_index == (index := catalog.indexes.services):
             return
         for member in self._members():
             await turn.share()
@@ -241,7 +241,7 @@ class CatalogReconciler:
             for member in members
             if member.status == "failed" and self._has_check(serf_health(member.name, "passing"))
         ]
-        return await self._reconnect(failed) if failed and self._reconnect else set()
+        return await self._reconnect(failed) if failed else set()
 
     def _names_by_id(self) -> dict[str, list[str]]:
         """Return the names of the live members by node ID. This visits every member, so a batch shares the result."""
@@ -332,7 +332,7 @@ class CatalogReconciler:
             return
         if self._is_taken(node, names_by_id):
             return
-        if contests_address(self._store, node) and self._responding and not await self._responding((member,)):
+        if contests_address(self._store, node) and not await self._responding((member,)):
             text = (
                 "%s does not get the address %s, which is in use: correct its advertise_addr, or open its gossip port"
             )

@@ -59,7 +59,7 @@ class TokenKeeper:
         data_dir: str,
         new_uuid: Callable[[], str],
         unix_time_s: Callable[[], float],
-        is_time_certain: Callable[[], bool] = lambda: True,
+        is_time_certain: Callable[[], bool],
     ) -> None:
         """Create the task. `primary` names the primary datacenter, or is empty if this is the primary.
 

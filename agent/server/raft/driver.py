@@ -40,8 +40,6 @@ from mesh.raft.peer import Peer
 from mesh.raft.ready import Compaction, LeadershipChanged, Ready, SlowApply, Write
 from mesh.raft.replication import ChunkWanted
 
-__all__ = ["LeadershipChanged", "RaftDriver", "StateMachine"]
-
 _LOG = logging.getLogger("mesh.raft")
 Result = TypeVar("Result")
 
@@ -106,8 +104,8 @@ class RaftDriver:
         send: Callable[[str, bytes], None],
         rng: Random,
         on_leadership: Callable[[LeadershipChanged], None],
-        name_of: Callable[[str], str] = lambda node_id: "",
-        on_loaded: Callable[[Iterable[bytes]], None] = lambda commands: None,
+        name_of: Callable[[str], str],
+        on_loaded: Callable[[Iterable[bytes]], None],
     ) -> None:
         """Create the driver.
 

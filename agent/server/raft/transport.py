@@ -2,7 +2,6 @@
 
 import logging
 import random
-import ssl
 from collections import Counter, deque
 from collections.abc import Callable, Collection
 
@@ -10,7 +9,7 @@ import trio
 
 from agent.common.rpc.connection import RECONNECT_S_MIN, Distrusted, enable_keepalive, open_connection
 from agent.common.rpc.frames import Hello, Purpose, close_quietly, frame, message_frame, send_all
-from agent.common.rpc.port_tls import Dial, Dialled, PortTls, fixed_dial, has_same_security
+from agent.common.rpc.port_tls import Dialled, PortTls, has_same_security
 from agent.system.backoff import Backoff
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.net.addresses import Address
@@ -38,21 +37,14 @@ class RaftTransport:
         resolve: Resolve,
         rng: random.Random,
         *,
-        context: ssl.SSLContext | None = None,
-        server_name: str | None = None,
-        tls: PortTls | None = None,
+        tls: PortTls,
     ) -> None:
-        """Create the transport.
-
-        If `tls` is given, it selects the TLS settings for each peer. Otherwise all connections use the SSL context
-        `context`, or plaintext if that is None too.
-        """
+        """Create the transport. `tls` selects the TLS settings for each peer."""
         self._node_id = node_id
         self._resolve = resolve
         self._rng = rng
-        self._dial: Dial = fixed_dial(context, server_name) if tls is None else tls.dial
-        if tls is not None:
-            tls.subscribe(self._recheck_connections)
+        self._dial = tls.dial
+        tls.subscribe(self._recheck_connections)
         self._repeats = RepeatedLog(_LOG)
         self._nursery: trio.Nursery | None = None
         self._links: dict[str, _Link] = {}

@@ -26,10 +26,10 @@ class Pools:
         datacenter: str,
         lan: GossipDriver,
         wan: GossipDriver | None,
-        members: Callable[[], Iterable[Member]] | None = None,
+        members: Callable[[], Iterable[Member]],
     ) -> None:
         """Create the pools. `members` returns the datacenter's agents, including those that do not gossip."""
-        self._members = members or (lambda: lan.members())
+        self._members = members
         self._datacenter = datacenter
         self._lan = lan
         self._wan = wan

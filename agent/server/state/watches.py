@@ -95,9 +95,7 @@ class Watches:
 class WatchedState:
     """The state machine that Raft applies log entries to. It wraps `Fsm` and notifies watchers of each change."""
 
-    def __init__(
-        self, fsm: Fsm, registry: WatchRegistry, on_changes: Callable[[Iterable[WatchKey]], None] = lambda _: None
-    ) -> None:
+    def __init__(self, fsm: Fsm, registry: WatchRegistry, on_changes: Callable[[Iterable[WatchKey]], None]) -> None:
         """Wrap `fsm`. The watch keys of each change go to `registry` and to the callback `on_changes`."""
         self._fsm = fsm
         self._registry = registry

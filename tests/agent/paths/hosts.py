@@ -19,7 +19,7 @@ from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpSettings
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tables import Tables
-from agent.host.sidecars import HostInputs, SidecarManager, Tracing
+from agent.host.sidecars import HostInputs, Tracing
 from agent.host.sidecars.isolation import Isolation
 from agent.interfaces.analysis.gateway_state import GatewayReader
 from agent.system.net.listening import is_local
@@ -41,6 +41,7 @@ from tests.agent.paths.peers import Application
 from tests.support.host.loopback import loopback_address
 from tests.support.sidecars.cluster_defaults import defaults_entry
 from tests.support.sidecars.managed_sidecars import Services, Worker, settle
+from tests.support.sidecars.manager import sidecar_manager
 from tests.support.state.api_server import all_routes
 from tests.support.state.described_responses import client_of
 from tests.support.state.state_backend import StateBackend, WallClock
@@ -70,7 +71,7 @@ class Host:
         await self.backend.authority.ensure_root()
         for command in (VirtualIpsBegin(), EntriesApply(written=(defaults_entry(),))):
             await self.backend.apply(command)
-        self.manager = SidecarManager(
+        self.manager = sidecar_manager(
             services=self._services,
             leaves=self.leaves,
             backend=self.backend,

@@ -2,13 +2,13 @@
 
 import trio
 
-from agent.common.rpc import RpcServer
 from agent.common.rpc.caller import UNKNOWN, Caller
 from agent.common.rpc.calls import CALLS, ApplyCall, ElsewhereCall, encode_read_response
 from mesh.errors import LimitExceeded, NoLeader, OutcomeUnknown, Throttled
 from mesh.gossip.members import Member
 from mesh.model.command import RESULT_CODEC, Applied
 from mesh.model.query import GetKv, IndexedResult, ReadMeta
+from tests.support.agents.rpc import rpc_server
 
 
 def member(name: str, port: int = 8300, status: str = "alive", node_id: str = "", dc: str = "dc1") -> Member:
@@ -49,7 +49,7 @@ class FlakyServer:
     async def run(self, *, task_status) -> None:
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         self.port = listeners[0].socket.getsockname()[1]
-        server = RpcServer(self.handle, receive_raft=lambda sender, data: None)
+        server = rpc_server(self.handle, receive_raft=lambda sender, data: None)
         with self.scope:
             await server.serve(listeners, task_status=task_status)
         await listeners[0].aclose()

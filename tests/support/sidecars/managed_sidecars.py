@@ -7,7 +7,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from agent.cluster.ca.leaves import LeafManager
-from agent.host.sidecars import HostInputs, SidecarManager, Tracing
+from agent.host.sidecars import HostInputs, Tracing
 from mesh.errors import ConfigError, Refused, Unreachable
 from mesh.model.catalog import Node, Proxy, Service, Upstream, Weights
 from mesh.model.check import Check
@@ -17,6 +17,7 @@ from mesh.proxy.resources import bound_keys
 from mesh.proxy.sidecar_config import WorkerConfig
 from mesh.proxyconfig.validation import check
 from tests.support.credentials.certificates import NOW_S
+from tests.support.sidecars.manager import sidecar_manager
 from tests.support.state.state_backend import WallClock
 
 
@@ -114,7 +115,7 @@ class Agent:
         self.services = Services(*services)
         self.worker = worker or Worker()
         self.leaves = LeafManager(backend=backend, runtime=WallClock(NOW_S), datacenter="dc1", data_dir=None)
-        self.manager = SidecarManager(
+        self.manager = sidecar_manager(
             services=self.services,
             leaves=self.leaves,
             backend=backend,

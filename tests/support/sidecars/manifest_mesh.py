@@ -20,7 +20,7 @@ from agent.cluster.ca.leaves import LeafManager
 from agent.common.definitions.resources import read_resources
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.tables import Tables
-from agent.host.sidecars import HostInputs, SidecarManager, Tracing
+from agent.host.sidecars import HostInputs, Tracing
 from agent.host.sidecars.isolation import Isolation
 from agent.host.workers.usage import ServiceUsage
 from agent.system.net.listening import is_local
@@ -32,6 +32,7 @@ from tests.support.host.loopback import loopback_address
 from tests.support.sidecars import transport
 from tests.support.sidecars.cluster_defaults import defaults_entry
 from tests.support.sidecars.managed_sidecars import Services, Worker, settle
+from tests.support.sidecars.manager import sidecar_manager
 from tests.support.state.state_backend import StateBackend, WallClock
 
 CLOSE = 0  # as a status: the connection was closed without a response
@@ -168,7 +169,7 @@ class ManifestMesh:
         usage = ServiceUsage()
         usage.is_complete = True
         self.tables.usage.on_demand = lambda: usage.take(self.tables.idle_times())
-        manager = SidecarManager(
+        manager = sidecar_manager(
             services=self._services,
             leaves=leaves,
             backend=self.backend,

@@ -174,7 +174,7 @@ def _acl_families(backend: MemoryBackend, runtime: Runtime) -> tuple[object, ...
         return await keeper.make_first(call.secret)
 
     clocks = {"new_uuid": runtime.new_uuid, "unix_time_s": runtime.unix_time_s}
-    keeper = TokenKeeper(store, None, backend.apply, Acl(), data_dir="", **clocks)
+    keeper = TokenKeeper(store, None, backend.apply, Acl(), data_dir="", **clocks, is_time_certain=lambda: True)
     logins = Logins(store, backend.apply, datacenter="dc1", **clocks)
     common = (backend, "dc1", runtime)
     return (

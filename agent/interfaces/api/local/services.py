@@ -2,7 +2,6 @@
 
 import hashlib
 from collections.abc import Awaitable, Callable
-from contextlib import nullcontext
 from functools import partial
 from typing import Protocol, cast, get_args
 
@@ -131,10 +130,10 @@ class AgentServicesApi(Endpoints):
         runtime: Runtime,
         datacenter: str,
         *,
-        on_register: Callable[[str, list[Service]], None] = lambda *_: None,
-        on_deregister: Callable[[Service], None] = lambda _: None,
+        on_register: Callable[[str, list[Service]], None],
+        on_deregister: Callable[[Service], None],
         written: Callable[[], Awaitable[None]],
-        gateway_tokens: GatewayTokens | None = None,
+        gateway_tokens: GatewayTokens,
         workloads: Workloads | None = None,
         auto_sidecars: AutoSidecars | None = None,
     ) -> None:
@@ -268,8 +267,8 @@ class AgentServicesApi(Endpoints):
                 self._state.tenants.require_names(part.service, request.rights)
         token, now_s = request.token, self._runtime.unix_time_s()
         # A token in the definition is the service's own already.
-        tokens, parent = self._gateway_tokens, "" if definition.token else token
-        async with tokens.issued(definition.service, parent) if tokens else nullcontext("") as own:
+        parent = "" if definition.token else token
+        async with self._gateway_tokens.issued(definition.service, parent) as own:
             add = partial(self._state.add_service, definition, replace_checks=replace_checks, arrived_at_s=now_s)
             store = partial(add, token=token, rights=request.rights, gateway_token=own)
             await (units.register_application(definition.service, store) if units else store())
@@ -325,8 +324,7 @@ class AgentServicesApi(Endpoints):
             self._on_deregister(sidecar)
         await self._state.remove_service(request.captures["id"])
         await self._written()
-        if self._gateway_tokens:
-            await self._gateway_tokens.delete(own)
+        await self._gateway_tokens.delete(own)
         return empty_response()
 
     @route(

@@ -29,7 +29,6 @@ from mesh.model.summary import (
     ServiceSummary,
     catalog_summary_in_steps,
     instances_in_steps,
-    summaries,
     summaries_in_steps,
 )
 from mesh.traffic.entries.security import ExportedServices
@@ -117,15 +116,6 @@ def _plain_services(nodes: Iterable[NodeHealth]) -> list[str]:
     """Return the names of all services that are not proxies or gateways."""
     names = {service.service for node in nodes for service in node.services if not service.kind}
     return sorted(names - {_OWN_SERVICE})
-
-
-def links_among(entries: Iterable[ConfigEntry], nodes: Iterable[NodeHealth]) -> tuple[GatewayLink, ...]:
-    """Return each pair of a gateway and a service that it serves, given the gateway config entries and the catalog.
-
-    For an ingress gateway, the service name `*` matches all services in the mesh. For a terminating gateway, it matches
-    the others.
-    """
-    return links_in(entries, summaries(row for node in nodes for row in node.instances()).values())
 
 
 def links_in(entries: Iterable[ConfigEntry], services: Iterable[ServiceSummary]) -> tuple[GatewayLink, ...]:

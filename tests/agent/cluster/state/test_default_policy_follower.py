@@ -7,6 +7,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.intention_default import IntentionDefault
+from agent.cluster.state.stored_inputs import StoredInputs
 from mesh.errors import NoLeader, Unreachable
 from mesh.model.command import IntentionDefaultSet
 from mesh.model.query import GetIntentionDefault
@@ -38,7 +39,7 @@ async def servers():
 
 
 def follower(servers, *, own=None, data_dir=""):
-    return IntentionDefault(servers, random.Random(1), own=own, data_dir=str(data_dir))
+    return IntentionDefault(servers, random.Random(1), own=own, data_dir=str(data_dir), inputs=StoredInputs())
 
 
 async def test_a_sidecar_is_not_served_before_the_policy_is_known_and_then_follows_it(autojump_clock, nursery, servers):

@@ -5,10 +5,11 @@ from contextlib import asynccontextmanager
 
 import trio
 
-from agent.common.rpc import RpcPool, RpcServer
+from agent.common.rpc import RpcPool
 from agent.common.rpc.caller import UNKNOWN, Caller
 from agent.system.net.addresses import Address
 from mesh.errors import NoLeader, NotLeader, ProtocolError, Refused
+from tests.support.agents.rpc import rpc_server
 
 
 class Service:
@@ -56,7 +57,7 @@ async def listen() -> tuple[list[trio.SocketListener], Address]:
 @asynccontextmanager
 async def running(**limits: int):
     service = Service()
-    server = RpcServer(service.handle, receive_raft=service.receive_raft, **limits)
+    server = rpc_server(service.handle, receive_raft=service.receive_raft, **limits)
     listeners, address = await listen()
     pool = RpcPool(random.Random(1))
     async with trio.open_nursery() as nursery:

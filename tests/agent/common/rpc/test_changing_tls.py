@@ -5,13 +5,14 @@ import random
 import pytest
 import trio
 
-from agent.common.rpc import RpcPool, RpcServer
+from agent.common.rpc import RpcPool
 from agent.common.rpc.caller import Caller
 from agent.common.rpc.port_tls import Peer, PortTls, Shown
 from agent.server.raft.transport import RaftTransport
 from mesh.ca import agents
 from mesh.model.agent_tls import AgentTrust
 from tests.support.agents.clusters import until
+from tests.support.agents.rpc import rpc_server
 
 
 class Changing:
@@ -22,7 +23,7 @@ class Changing:
         self._root = agents.create_authority(agents.new_key(), serial_number=1, now_s=0)
         self.raft: list[int] = []
         self.by_tls = self._port()
-        self.server = RpcServer(self._answer, receive_raft=self._receive, tls=self._port())
+        self.server = rpc_server(self._answer, receive_raft=self._receive, tls=self._port())
         self.address = ("127.0.0.1", 0)
 
     def _port(self) -> PortTls:

@@ -14,7 +14,6 @@ from agent.common.rpc.connection import CONNECT_DEADLINE_S, PATIENCE_S, QUIET_PI
 from agent.common.rpc.frames import PREFACE_BYTES, FrameStream, Pong, Purpose, message_frame, receive_exactly, send_all
 from agent.common.rpc.intake import BACKLOG_WAIT_S, START_WAIT_S, Overloaded, PatientQueue
 from agent.common.rpc.pool import SILENCE_MAX_S
-from agent.common.rpc.port_tls import Dialled
 from agent.common.rpc.server import PINGS_PER_S, QUIET_CONNECTIONS_MIN
 from agent.system.gate import BATCH_MAX, REQUESTS
 from agent.system.net.tls_stream import TlsStream
@@ -22,6 +21,7 @@ from mesh.errors import OutcomeUnknown, Unreachable
 from tests.agent.common.rpc.rpc_pair import listen, running
 from tests.agent.common.rpc.tls_contexts import tls_contexts
 from tests.support.agents.clusters import until
+from tests.support.agents.rpc import port_tls
 
 
 async def admission_times(queue: PatientQueue, count: int) -> list[float]:
@@ -60,16 +60,16 @@ async def test_a_starting_server_admits_once_it_is_ready_or_sends_all_agents_on_
 
 async def test_a_crowd_outwaits_the_handshake_timeout_while_raft_and_calls_pass_it(autojump_clock, monkeypatch):
     monkeypatch.setattr(intake, "BACKLOG_WAIT_S", 2.0)
-    server_context, client_context = tls_contexts()
+    tls = port_tls()
     admitted = []
 
     async def connect(purpose: Purpose, *, is_patient: bool) -> None:
-        connection = await open_connection(address, purpose, Dialled(client_context), is_patient=is_patient)
+        connection = await open_connection(address, purpose, tls.dial(address), is_patient=is_patient)
         admitted.append(is_patient)
         await connection.stream.aclose()
 
     queue = PatientQueue(is_busy=lambda: True)
-    async with running(context=server_context, patient=queue) as (_, server, _, address):
+    async with running(tls=tls, patient=queue) as (_, server, _, address):
         async with trio.open_nursery() as nursery:
             for _ in range(6):
                 nursery.start_soon(lambda: connect(Purpose.CALLS, is_patient=True))
@@ -78,28 +78,28 @@ async def test_a_crowd_outwaits_the_handshake_timeout_while_raft_and_calls_pass_
             await connect(Purpose.CALLS, is_patient=False)
         assert admitted == [False] * 2 + [True] * 6
         assert 2 * CONNECT_DEADLINE_S < trio.current_time() < PATIENCE_S
-        assert server.counters["connections_accepted"] == server_context.session_stats()["accept"] == 8
+        assert server.counters["connections_accepted"] == tls.context.session_stats()["accept"] == 8
 
 
 async def test_no_handshake_is_computed_for_an_agent_that_has_left_the_queue(autojump_clock):
-    server_context, client_context = tls_contexts()
+    tls = port_tls()
     queue = PatientQueue(has_started=lambda: trio.current_time() > 0.5)
-    async with running(context=server_context, patient=queue) as (_, server, _, address):
+    async with running(tls=tls, patient=queue) as (_, server, _, address):
         with trio.move_on_after(0.2):
-            await open_connection(address, Purpose.CALLS, Dialled(client_context), is_patient=True)
+            await open_connection(address, Purpose.CALLS, tls.dial(address), is_patient=True)
         assert queue.waiting == 1
         await until(lambda: not server.connection_count)
-        assert server_context.session_stats()["accept"] == 0
+        assert tls.context.session_stats()["accept"] == 0
 
 
 async def test_queued_agents_behind_nat_have_their_own_limit_and_leave_room_for_calls(autojump_clock):
-    server_context, client_context = tls_contexts()
+    tls = port_tls()
 
     async def connect(*, is_patient: bool = True) -> None:
-        connection = await open_connection(address, Purpose.CALLS, Dialled(client_context), is_patient=is_patient)
+        connection = await open_connection(address, Purpose.CALLS, tls.dial(address), is_patient=is_patient)
         await connection.stream.aclose()
 
-    async with running(context=server_context) as (_, server, _, address):
+    async with running(tls=tls) as (_, server, _, address):
         server._limits.per_ip_max = 2
         async with trio.open_nursery() as nursery, server.patient._first:
             for _ in range(2):
@@ -112,10 +112,10 @@ async def test_queued_agents_behind_nat_have_their_own_limit_and_leave_room_for_
 
 
 async def test_a_starting_server_logs_why_it_sends_an_agent_on(autojump_clock, caplog):
-    server_context, client_context = tls_contexts()
-    async with running(context=server_context, patient=PatientQueue(has_started=bool)) as (_, _, _, address):
+    tls = port_tls()
+    async with running(tls=tls, patient=PatientQueue(has_started=bool)) as (_, _, _, address):
         with pytest.raises(Unreachable):
-            await open_connection(address, Purpose.CALLS, Dialled(client_context), is_patient=True)
+            await open_connection(address, Purpose.CALLS, tls.dial(address), is_patient=True)
     assert "has not caught up" in caplog.text
     assert "too many connections" not in caplog.text
 

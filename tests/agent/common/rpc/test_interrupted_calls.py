@@ -6,12 +6,13 @@ import socket
 import pytest
 import trio
 
-from agent.common.rpc import RpcPool, RpcServer
+from agent.common.rpc import RpcPool
 from agent.common.rpc import pool as rpc_pool
 from agent.common.rpc.frames import Call, Purpose, message_frame, preface
 from mesh.errors import OutcomeUnknown, Unreachable
 from tests.agent.common.rpc.rpc_pair import Service, listen, running
 from tests.support.agents.clusters import until
+from tests.support.agents.rpc import rpc_server
 from tests.support.host.deadlines import DEADLINE_S
 
 
@@ -52,7 +53,7 @@ async def test_a_refused_connection_is_unreachable_and_retried_later(nursery):
             await pool.call(address, b"echo x", timeout_s=5)
     service = Service()
     listeners = await trio.open_tcp_listeners(address[1], host="127.0.0.1")
-    server = RpcServer(service.handle, receive_raft=service.receive_raft)
+    server = rpc_server(service.handle, receive_raft=service.receive_raft)
     await nursery.start(server.serve, listeners)
     with trio.fail_after(DEADLINE_S):
         while True:

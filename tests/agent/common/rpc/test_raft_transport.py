@@ -1,13 +1,12 @@
 """Raft's messages between servers: in order, and dropped rather than waited for."""
 
-import random
 from pathlib import Path
 
 import trio
 
-from agent.common.rpc import RpcServer
-from agent.server.raft.transport import QUEUED_MESSAGES_MAX, STANDBY_INTERVAL_S, RaftTransport
+from agent.server.raft.transport import QUEUED_MESSAGES_MAX, STANDBY_INTERVAL_S
 from tests.agent.common.rpc.rpc_pair import Service, listen
+from tests.support.agents.rpc import raft_transport, rpc_server
 from tests.support.host.deadlines import DEADLINE_S
 
 ESTABLISHED, KEEPALIVE_TIMER = "01", "02"  # in /proc/net/tcp
@@ -15,10 +14,10 @@ ESTABLISHED, KEEPALIVE_TIMER = "01", "02"  # in /proc/net/tcp
 
 async def test_raft_messages_arrive_in_order_and_again_after_the_peer_restarts(nursery):
     listeners, address = await listen()
-    transport = RaftTransport("s1", lambda peer_id: address if peer_id == "s2" else None, random.Random(1))
+    transport = raft_transport(lambda peer_id: address if peer_id == "s2" else None)
 
     async def serve_until(service: Service, count: int, listeners) -> None:
-        server = RpcServer(service.handle, receive_raft=service.receive_raft)
+        server = rpc_server(service.handle, receive_raft=service.receive_raft)
         async with trio.open_nursery() as nursery:
             await nursery.start(server.serve, listeners)
             with trio.fail_after(DEADLINE_S):
@@ -46,11 +45,11 @@ async def test_raft_messages_follow_a_peer_whose_address_was_reused(nursery):
     addresses = []
     for node_id, service in (("s3", other), ("s2", peer)):
         listeners, address = await listen()
-        server = RpcServer(service.handle, receive_raft=service.receive_raft, node_id=node_id)
+        server = rpc_server(service.handle, receive_raft=service.receive_raft, node_id=node_id)
         await nursery.start(server.serve, listeners)
         addresses.append(address)
     told = iter(addresses)  # the old one at first
-    transport = RaftTransport("s1", lambda peer_id: next(told, address), random.Random(1))
+    transport = raft_transport(lambda peer_id: next(told, address))
     await nursery.start(transport.run)
     with trio.fail_after(20):
         while not (peer.raft or other.raft):
@@ -60,7 +59,7 @@ async def test_raft_messages_follow_a_peer_whose_address_was_reused(nursery):
 
 
 async def test_raft_messages_to_an_unreachable_peer_are_dropped_not_waited_for(nursery):
-    transport = RaftTransport("s1", lambda peer_id: ("127.0.0.1", 1), random.Random(1))
+    transport = raft_transport(lambda peer_id: ("127.0.0.1", 1))
     await nursery.start(transport.run)
     for _ in range(QUEUED_MESSAGES_MAX + 50):
         transport.send("s2", b"x")
@@ -70,9 +69,9 @@ async def test_raft_messages_to_an_unreachable_peer_are_dropped_not_waited_for(n
 async def test_a_voter_connects_to_other_voters_before_it_has_a_message(nursery, mock_clock):
     service, voters = Service(), ["s2"]
     listeners, address = await listen()
-    server = RpcServer(service.handle, receive_raft=service.receive_raft)
+    server = rpc_server(service.handle, receive_raft=service.receive_raft)
     await nursery.start(server.serve, listeners)
-    transport = RaftTransport("s1", lambda _: address, random.Random(1))
+    transport = raft_transport(lambda _: address)
     await nursery.start(transport.run)
     nursery.start_soon(transport.stay_connected, lambda: voters)
     mock_clock.autojump_threshold = 0
@@ -89,8 +88,8 @@ async def test_a_voter_connects_to_other_voters_before_it_has_a_message(nursery,
 async def test_both_ends_probe_an_idle_raft_connection(nursery):
     service = Service()
     listeners, address = await listen()
-    await nursery.start(RpcServer(service.handle, receive_raft=service.receive_raft).serve, listeners)
-    transport = RaftTransport("s1", lambda _: address, random.Random(1))
+    await nursery.start(rpc_server(service.handle, receive_raft=service.receive_raft).serve, listeners)
+    transport = raft_transport(lambda _: address)
     await nursery.start(transport.run)
     transport.send("s2", b"vote")
 

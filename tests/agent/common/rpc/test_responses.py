@@ -5,20 +5,19 @@ import random
 import pytest
 import trio
 
-from agent.common.rpc import RpcPool, RpcServer
-from agent.server.raft.transport import RaftTransport
+from agent.common.rpc import RpcPool
 from agent.system.net.addresses import Address
-from mesh.errors import MeshError, NoLeader, NotLeader, Refused, Unreachable
+from mesh.errors import MeshError, NoLeader, NotLeader, Refused
 from tests.agent.common.rpc.rpc_pair import Service, listen, running
-from tests.agent.common.rpc.tls_contexts import tls_contexts
 from tests.support.agents.clusters import until
+from tests.support.agents.rpc import port_tls, raft_transport, rpc_server
 from tests.support.host.deadlines import DEADLINE_S
 
 
 async def test_a_response_carries_the_servers_time():
     received: list[tuple[Address, float]] = []
     service = Service()
-    server = RpcServer(service.handle, receive_raft=service.receive_raft, unix_time_s=lambda: 1234.5)
+    server = rpc_server(service.handle, receive_raft=service.receive_raft, unix_time_s=lambda: 1234.5)
     listeners, address = await listen()
     pool = RpcPool(random.Random(1), on_time=lambda *said: received.append(said))
     async with trio.open_nursery() as nursery:
@@ -75,21 +74,19 @@ async def test_an_unknown_call_names_the_server_to_upgrade():
         assert type(error.value) is MeshError  # as which callers that can do without an answer know it
 
 
-async def test_calls_and_raft_messages_require_tls(nursery):
-    server_context, client_context = tls_contexts()
+async def test_calls_and_raft_messages_pass_over_tls(nursery):
+    tls = port_tls()
     service = Service()
-    server = RpcServer(service.handle, receive_raft=service.receive_raft, context=server_context)
+    server = rpc_server(service.handle, receive_raft=service.receive_raft, tls=tls)
     listeners, address = await listen()
-    pool = RpcPool(random.Random(1), context=client_context)
-    plain_pool = RpcPool(random.Random(1))
-    transport = RaftTransport("s1", lambda peer_id: address, random.Random(1), context=client_context)
+    pool = RpcPool(random.Random(1), tls=port_tls())
+    transport = raft_transport(lambda peer_id: address)
     await nursery.start(server.serve, listeners)
-    for part in (pool, plain_pool, transport):
+    for part in (pool, transport):
         await nursery.start(part.run)
     assert await pool.call(address, b"echo secret", timeout_s=DEADLINE_S) == b"secret"
     assert len(await pool.call(address, b"big 3000000", timeout_s=DEADLINE_S)) == 3_000_000
-    with pytest.raises(Unreachable):
-        await plain_pool.call(address, b"echo x", timeout_s=5)
     for number in range(20):
         transport.send("s2", b"%d" % number)
     await until(lambda: len(service.raft) == 20)
+    assert tls.context.session_stats()["accept"] == server.counters["connections_accepted"]

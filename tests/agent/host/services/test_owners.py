@@ -8,7 +8,7 @@ from agent.cluster.ca.leaves import LeafManager
 from agent.common.definitions import service_definition
 from agent.host.services.local_state import LocalState
 from agent.host.services.owners import ProxyOwners
-from agent.host.sidecars import HostInputs, SidecarManager, Tracing
+from agent.host.sidecars import HostInputs, Tracing
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.system.runtime import Runtime
@@ -22,6 +22,7 @@ from mesh.traffic.not_followed import not_followed
 from tests.support.credentials.certificates import NOW_S
 from tests.support.host.blocked_tasks import all_blocked
 from tests.support.sidecars.managed_sidecars import Worker, settle
+from tests.support.sidecars.manager import sidecar_manager
 from tests.support.state.acl_states import rights
 from tests.support.state.state_backend import StateBackend, WallClock
 
@@ -253,7 +254,7 @@ async def managed(agent, nursery):
     backend = StateBackend(clock)
     await backend.authority.ensure_root()
     leaves = LeafManager(backend=backend, runtime=clock, datacenter="dc1", data_dir=None)
-    manager = SidecarManager(
+    manager = sidecar_manager(
         services=agent.state,
         leaves=leaves,
         backend=backend,

@@ -13,7 +13,7 @@ from msgspec.structs import replace
 
 from agent.cluster.ca.leaves import LeafManager
 from agent.dataplane.tls import contexts
-from agent.host.sidecars import HostInputs, SidecarManager, Tracing
+from agent.host.sidecars import HostInputs, Tracing
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.runtime import Runtime
 from mesh.model.catalog import Node, Service
@@ -21,6 +21,7 @@ from mesh.model.command import IntentionDelete, IntentionUpsert, Register
 from mesh.model.intention import Intention
 from tests.support.host.loopback import loopback_address
 from tests.support.sidecars.managed_sidecars import API_UPSTREAM, Services, proxy_of
+from tests.support.sidecars.manager import sidecar_manager
 from tests.support.state.state_backend import StateBackend
 
 
@@ -47,7 +48,7 @@ async def test_traffic_between_two_services_and_a_deny_with_a_real_worker(tmp_pa
     web_proxy = proxy_of("web", port=0, upstreams=[replace(API_UPSTREAM, local_bind_address=address)])
     supervisor = WorkerSupervisor(runtime=runtime, data_dir=tmp_path)
     leaves = LeafManager(backend=backend, runtime=runtime, datacenter="dc1", data_dir=tmp_path)
-    manager = SidecarManager(
+    manager = sidecar_manager(
         services=Services(api, api_proxy, web_proxy), leaves=leaves, backend=backend, supervisor=supervisor,
         runtime=runtime, host=HostInputs("dc1", address, default_allow=True), tracing=Tracing(),
     )  # fmt: skip

@@ -17,7 +17,7 @@ from agent.host.services import records
 from agent.host.services.local_state import LocalState
 from agent.host.services.owned_names import OwnedNames
 from agent.host.services.owners import ProxyOwners
-from agent.host.sidecars import HostInputs, SidecarManager, Tracing
+from agent.host.sidecars import HostInputs, Tracing
 from agent.host.sidecars.departures import OUTBOUND_S
 from agent.host.sidecars.inputs import health_of
 from agent.host.sidecars.local_instances import LocalInstances
@@ -37,6 +37,7 @@ from mesh.model.host_workloads import WorkloadSpec
 from mesh.model.intention import Intention
 from tests.support.credentials.certificates import NOW_S
 from tests.support.sidecars.managed_sidecars import WEB, Worker, proxy_of, register_api, settle
+from tests.support.sidecars.manager import sidecar_manager
 from tests.support.state.state_backend import WallClock
 
 DAY_S = 86400
@@ -55,7 +56,7 @@ class Host:
         self.local = LocalInstances(self.state, owners, lambda: Node("host", "10.0.0.99"), lambda _sidecar: False)
         shared = {"backend": backend, "runtime": clock, "stored": self.stored}
         self.leaves = LeafManager(datacenter="dc1", data_dir=folder, **shared)
-        self.manager = SidecarManager(
+        self.manager = sidecar_manager(
             services=self.state,
             leaves=self.leaves,
             supervisor=self.worker,

@@ -185,7 +185,7 @@ async def test_the_list_waits_for_the_adoption_and_has_the_workers_that_await_a_
         pid = host.supervisor.pid
     monkeypatch.setattr("agent.host.workers.adoption.worker_code", lambda: "changed")
     options = {"exit_with_agent": False, "workers": 1, "drain_time_s": 600.0, "clock_ahead_s": float}
-    workers = HostWorkers(runtime=Runtime(seed=1), data_dir=host.folder, **options)
+    workers = HostWorkers(runtime=Runtime(seed=1), data_dir=host.folder, broker=None, before_drain=None, **options)
     if group:
         await nursery.start(workers.sidecars.run)
     with monkeypatch.context() as patch:

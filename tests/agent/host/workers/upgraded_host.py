@@ -34,6 +34,7 @@ class Host:
             build = Build(version=version, code=version, folder=f"/opt/{version}", security_revision=revision)
             self._monkeypatch.setattr("agent.host.workers.adoption.own_build", lambda _code: build)
         defaults = {"exit_with_agent": False, "workers": 1, "drain_time_s": 600.0, "clock_ahead_s": float}
+        defaults |= {"broker": None, "before_drain": None}
         workers = HostWorkers(runtime=Runtime(seed=1), data_dir=self.folder, **defaults | options)
         self.supervisor = workers.add(group, group) if group else workers.sidecars
         async with trio.open_nursery() as nursery:

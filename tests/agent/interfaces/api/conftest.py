@@ -70,7 +70,15 @@ async def agent(config: AgentConfig, nursery: trio.Nursery) -> AsyncIterator[Age
     tokens = GatewayTokens(state, backend, OpenRequests(AuthorizerLookup(resolver, Usage())), acls_enforced=bool)
     routes = (
         *AgentServicesApi(
-            state, defaults, checks, runtime, "dc1", written=trio.lowlevel.checkpoint, gateway_tokens=tokens
+            state,
+            defaults,
+            checks,
+            runtime,
+            "dc1",
+            written=trio.lowlevel.checkpoint,
+            gateway_tokens=tokens,
+            on_register=lambda *_: None,
+            on_deregister=lambda _: None,
         ).routes(),
         *AgentMaintenanceApi(state, written=trio.lowlevel.checkpoint, callers_gone=callers_gone).routes(),
         *AgentStreamsApi(metrics, runtime).routes(),

@@ -53,7 +53,7 @@ class Server:
 async def http(lan, nursery):
     wan = gossip_driver("a.dc1", keys=(OLD,))
     await nursery.start(wan.run)
-    servers = Server(Pools("dc1", lan, wan))
+    servers = Server(Pools("dc1", lan, wan, lan.members))
     async with serving(KeyringApi(lambda _, call: servers.ask(call)).routes(), nursery) as client:
         yield client
 
@@ -97,7 +97,7 @@ async def test_listing_the_keys_of_an_unencrypted_pool_is_an_error(nursery):
     lan, wan = gossip_driver("a"), gossip_driver("a.dc1")
     await nursery.start(lan.run)
     await nursery.start(wan.run)
-    servers = Server(Pools("dc1", lan, wan))
+    servers = Server(Pools("dc1", lan, wan, lan.members))
     async with serving(KeyringApi(lambda _, call: servers.ask(call)).routes(), nursery) as client:
         response = await client.get("/v1/operator/keyring?local-only=true")
     assert response.status_code == 500

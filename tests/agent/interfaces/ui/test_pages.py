@@ -25,7 +25,10 @@ BYTES_MAX = 355_000  # of all files, uncompressed: a phone loads them over a tun
 async def browser(**settings: object):
     config = AgentConfig(node_name='n1"><script>', ui=Ui(**settings))
     server = HttpServer(
-        Pages(config).routes(), (TcpListen("ports.http", "127.0.0.1", 0),), HttpSettings(), Runtime(seed=1)
+        Pages(config, lambda: config.default_intention_policy).routes(),
+        (TcpListen("ports.http", "127.0.0.1", 0),),
+        HttpSettings(),
+        Runtime(seed=1),
     )
     await server.listen()
     host, port = server.addresses[0]

@@ -49,6 +49,8 @@ class Server:
             capture=self._capture,
             unix_time_s=self._unix_time_s,
             trust=lambda: self.revoked,
+            recovery_key=str,
+            on_newest=lambda _: None,
         )
 
     def _unix_time_s(self) -> float:

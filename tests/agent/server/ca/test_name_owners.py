@@ -383,6 +383,7 @@ async def test_a_host_that_callers_dial_directly_gets_a_used_address_only_if_it_
             datacenter="dc1",
             own_name="s1",
             responding=gossip.responding,
+            reconnect=gossip.reconnect,
         )
         member = next(one for one in gossip.members() if one.name == "evil")
         await leader.reconcile(replace(member, address="127.0.0.9"))
@@ -674,5 +675,6 @@ async def test_the_leader_notes_only_an_address_at_which_the_host_responds():
             datacenter="dc1",
             own_name="s1",
             responding=gossip.responding,
+            reconnect=gossip.reconnect,
         ).prove_addresses()
         assert [name for name, node in catalog.nodes.items() if is_proven(node, catalog.checks_on(name))] == ["good"]

@@ -312,7 +312,11 @@ class Catalog:
             datacenter="dc1",
             own_name="s1",
             reconnect=self.reconnect,
+            responding=self.ping,
         )
+
+    async def ping(self, members) -> list[Member]:
+        return [member for member in members if member.status == "alive"]
 
     async def reconnect(self, members) -> set[str]:
         self.pinged += [member.name for member in members]
@@ -388,6 +392,8 @@ async def test_registering_many_members_lists_the_pool_only_twice():
         members=lambda: listings.append(1) or members,
         datacenter="dc1",
         own_name="s1",
+        reconnect=catalog.reconnect,
+        responding=catalog.ping,
     )
     await reconciler.reconcile_all()
     assert (len(catalog.names()), len(listings)) == (50, 2)

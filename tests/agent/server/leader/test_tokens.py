@@ -20,7 +20,15 @@ ON = Acl(enabled=True, default_policy="deny")
 def keeper_of(backend: MemoryBackend, config: Acl, clock: WallClock, data_dir: Path | str = "") -> TokenKeeper:
     watches = Watches(backend.registry)
     clocks = {"new_uuid": clock.new_uuid, "unix_time_s": clock.unix_time_s}
-    return TokenKeeper(backend.fsm.store, watches, backend.apply, config, data_dir=str(data_dir), **clocks)
+    return TokenKeeper(
+        backend.fsm.store,
+        watches,
+        backend.apply,
+        config,
+        data_dir=str(data_dir),
+        **clocks,
+        is_time_certain=lambda: True,
+    )
 
 
 async def settled(backend: MemoryBackend, config: Acl, clock: WallClock) -> None:

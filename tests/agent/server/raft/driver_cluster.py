@@ -9,12 +9,12 @@ from collections.abc import Callable, Iterable
 
 import trio
 
-from agent.server.raft.driver import LeadershipChanged, RaftDriver
+from agent.server.raft.driver import RaftDriver
 from agent.server.raft.store import RaftStore
 from mesh.errors import NotLeader, StorageFailed
 from mesh.raft.config import RaftConfig
 from mesh.raft.messages import decode_message
-from mesh.raft.ready import SlowApply
+from mesh.raft.ready import LeadershipChanged, SlowApply
 
 CONFIG = RaftConfig.consul_default()
 
@@ -97,6 +97,8 @@ class Cluster:
             send=send,
             rng=random.Random(node_id),
             on_leadership=lambda changed: self.events.append((node_id, changed)),
+            name_of=str,
+            on_loaded=lambda _: None,
         )
         self.ended[node_id] = trio.Event()
         self.stores[node_id] = store

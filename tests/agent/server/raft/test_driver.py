@@ -456,4 +456,6 @@ def _driver(store: RaftStore, history: History) -> RaftDriver:
         send=lambda _, __: None,
         rng=random.Random(1),
         on_leadership=lambda _: None,
+        name_of=str,
+        on_loaded=lambda _: None,
     )

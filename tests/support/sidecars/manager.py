@@ -1,0 +1,29 @@
+"""The builder of a sidecar manager."""
+
+import trio
+
+from agent.cluster.jwks.key_sets import KeySets
+from agent.cluster.state.stored_inputs import StoredInputs
+from agent.host.services.records import ServiceRecords
+from agent.host.sidecars import SidecarManager
+from agent.host.sidecars.boot_gate import BootGate
+from agent.host.sidecars.isolation import Isolation
+from agent.host.sidecars.rule_index import RuleIndex
+from agent.system.net.listening import is_local
+from mesh.acl.tenants import Tenants
+
+
+def sidecar_manager(*, runtime, stored=None, **parts) -> SidecarManager:
+    """Return a manager. The parts that are not given are those of a host without a data directory, tenants or ACLs."""
+    stored = stored or StoredInputs()
+    defaults = {
+        "key_sets": KeySets(runtime.random_source("jwks")),
+        "expose_checks": lambda _services: {},
+        "isolation": Isolation(Tenants("", (), is_local), acls_enforced=bool),
+        "rule_index": RuleIndex(),
+        "wait_for_callers": trio.lowlevel.checkpoint,
+        "addresses_file": None,
+        "records": parts.get("records") or ServiceRecords(stored, runtime.unix_time_s),
+        "boot_gate": BootGate(),
+    }
+    return SidecarManager(runtime=runtime, stored=stored, **defaults | parts)
