@@ -81,7 +81,7 @@ class Reconfigure(msgspec.Struct, frozen=True, tag=True):
     change: ConfigChange
 
 
-class Ping(msgspec.Struct, frozen=True, tag=True):
+class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A request for the worker's status.
 
     `clock_ahead_s` is how far the clock that dates certificates is ahead of this host's clock, or None for no update.
@@ -105,7 +105,7 @@ class Stats(msgspec.Struct, frozen=True, tag=True):
     """A request for the worker's metrics."""
 
 
-class Drain(msgspec.Struct, frozen=True, tag=True):
+class Drain(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A request to stop accepting, and to exit after the last exchange or after `deadline_s`.
 
     Idle connections stay open for `idle_s`, and a request on one gets `connection: close`. Closing them immediately
@@ -188,7 +188,7 @@ class Usage(msgspec.Struct, frozen=True, tag=True):
     """A request for the services that transparent sidecars use. It also subscribes the connection to `Demand`."""
 
 
-class ProbeHosts(msgspec.Struct, frozen=True, tag=True):
+class ProbeHosts(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A request to probe all connections to and from these IP addresses, whose agents gossip has declared failed.
 
     The endpoints on the `nodes` of those agents are probed too. A pod in node mode does not have its agent's address.
@@ -233,7 +233,7 @@ class Nack(msgspec.Struct, frozen=True, tag=True):
     error: str
 
 
-class Pong(msgspec.Struct, frozen=True, tag=True):
+class Pong(msgspec.Struct, frozen=True, tag=True):  # positional: the end-to-end tests build it so
     """The worker's status. `config_version` is -1 before the first configuration."""
 
     pid: int

@@ -58,7 +58,7 @@ class Identity(msgspec.Struct, frozen=True):
         return made
 
 
-class JwtMethod(msgspec.Struct, frozen=True):
+class JwtMethod(msgspec.Struct, frozen=True, kw_only=True):
     """Configuration of an auth method of type `jwt`."""
 
     rule: TokenRule
@@ -84,20 +84,20 @@ def jwt_method(method: AclAuthMethod) -> JwtMethod:
     config = method_config(method)
     skew_s = _leeway(config, "ClockSkewLeeway", _SKEW_S)
     return JwtMethod(
-        TokenRule(
+        rule=TokenRule(
             issuer=config.text("BoundIssuer") or config.text("OIDCDiscoveryURL"),
             audiences=config.texts("BoundAudiences"),
             skew_s=skew_s,
         ),
-        config.texts("JWTSupportedAlgs") or _ALGORITHMS,
-        config.texts("JWTValidationPubKeys"),
-        config.text("JWKSURL"),
-        config.text("OIDCDiscoveryURL"),
-        config.text("JWKSCACert") or config.text("OIDCDiscoveryCACert"),
-        dict(config.text_map("ClaimMappings")),
-        dict(config.text_map("ListClaimMappings")),
-        _leeway(config, "ExpirationLeeway", LEEWAY_S),
-        _leeway(config, "NotBeforeLeeway", LEEWAY_S),
+        algorithms=config.texts("JWTSupportedAlgs") or _ALGORITHMS,
+        public_keys=config.texts("JWTValidationPubKeys"),
+        jwks_url=config.text("JWKSURL"),
+        discovery_url=config.text("OIDCDiscoveryURL"),
+        trusted=config.text("JWKSCACert") or config.text("OIDCDiscoveryCACert"),
+        claims=dict(config.text_map("ClaimMappings")),
+        lists=dict(config.text_map("ListClaimMappings")),
+        expiration_leeway_s=_leeway(config, "ExpirationLeeway", LEEWAY_S),
+        not_before_leeway_s=_leeway(config, "NotBeforeLeeway", LEEWAY_S),
         trusts_email=config.flag("TrustUnverifiedEmail"),
     )
 

@@ -364,7 +364,7 @@ class RestoreChunk(msgspec.Struct, frozen=True, tag=True):
     data: bytes
 
 
-class RestoreEnd(msgspec.Struct, frozen=True, tag=True):
+class RestoreEnd(msgspec.Struct, frozen=True, tag=True):  # positional: the recorders of releases build it so
     """A command to finish a snapshot restore after all chunks, `size` bytes in total, are in the Raft log.
 
     The snapshot replaces the state. The restored objects get this command's Raft index as their modify index.

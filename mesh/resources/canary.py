@@ -44,4 +44,6 @@ def shift_of(spec: Table) -> Shift:
     if old == new:
         raise InvalidField("spec.to", f"`from` and `to` are both {old}; name two different subsets")
     percent, state = spec.number("percent"), spec.table("rollout").text("state")
-    return Shift(old, new, percent, connections=spec.flag("connections"), has_ended=has_ended(state, percent))
+    return Shift(
+        old=old, new=new, percent=percent, connections=spec.flag("connections"), has_ended=has_ended(state, percent)
+    )

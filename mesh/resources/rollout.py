@@ -77,7 +77,7 @@ class ResponseCounts(msgspec.Struct, frozen=True):
         return least
 
 
-class Limits(msgspec.Struct, frozen=True):
+class Limits(msgspec.Struct, frozen=True, kw_only=True):
     """The thresholds of a canary.
 
     They apply from `requests_min` requests on. A `p99_ms_max` of 0 allows any latency. `client_error_increase_max` is

@@ -19,7 +19,7 @@ from mesh.traffic.validation import WEIGHTS_MAX
 _PARTS = 10_000  # a percentage has two decimals
 
 
-class Shift(msgspec.Struct, frozen=True):
+class Shift(msgspec.Struct, frozen=True, kw_only=True):
     """A traffic split between two subsets: `percent` of their combined traffic goes to `new`, the rest to `old`.
 
     TCP connections are split only with `connections`. One that `has_ended` sends everything to one subset, and must

@@ -198,7 +198,12 @@ def canary(
         wanted = _begin(api, _Canary(CanarySpec(service, old, new, 0.0), of_namespace, registered))
     except CallFailed as error:
         api.fail(str(error))
-    limits = Limits(max_error_rate, 1000 * max_p99, min_requests, client_error_increase_max=max_client_error_increase)
+    limits = Limits(
+        error_percent_max=max_error_rate,
+        p99_ms_max=1000 * max_p99,
+        requests_min=min_requests,
+        client_error_increase_max=max_client_error_increase,
+    )
     rollout = _Rollout(api, wanted, steps, interval, limits, as_json=output_format == "json")
     end_by_signals()
     try:
@@ -319,7 +324,7 @@ class _Rollout:
         self._as_json = as_json
         self._percent = self._written = spec.percent  # the last one that was confirmed, and the last one that was sent
         self._steps = list(map(RolloutStep, [step for step in steps if step >= spec.percent] or steps))
-        shift = Shift(spec.old, spec.new, spec.percent, connections=spec.connections)
+        shift = Shift(old=spec.old, new=spec.new, percent=spec.percent, connections=spec.connections)
         self._analysis = Analysis(shift, limits, LATENCY_BOUNDS_MS)
 
     def run(self) -> None:

@@ -907,7 +907,7 @@ class RequireTls(msgspec.Struct, frozen=True, tag="require"):
     host_tokens: bool | None = None  # each agent obtains an ACL token for its host
 
 
-class RevokeAgent(msgspec.Struct, frozen=True, tag="revoke"):
+class RevokeAgent(msgspec.Struct, frozen=True, kw_only=True, tag="revoke"):
     """An action that revokes the certificates of the agent on `node`, and removes the node from the catalog.
 
     With `compromised`, old roots cannot be retired until the service CA has another key. Unless `keeps_admission` is
@@ -928,7 +928,7 @@ class RotateAuthority(msgspec.Struct, frozen=True, tag="rotate"):
     forget: bool = False
 
 
-class RenewServicesRoot(msgspec.Struct, frozen=True, tag="renew_services"):
+class RenewServicesRoot(msgspec.Struct, frozen=True, kw_only=True, tag="renew_services"):
     """An action that rotates the root of the CA that signs service certificates.
 
     This is needed because the old root's key may have been sent in plaintext before the servers used TLS. With
@@ -1189,7 +1189,7 @@ class ReplicationReport(msgspec.Struct, frozen=True, kw_only=True):
 ReplicationAction = Literal["brief", "status", "preview", "enable", "disable", "preview-resume", "resume"]
 
 
-class ReplicationCall(LeaderCall[ReplicationReport], frozen=True, tag="replication"):
+class ReplicationCall(LeaderCall[ReplicationReport], frozen=True, kw_only=True, tag="replication"):
     """An operator's request. `brief` reports only the primary and the mode, and `preview` what `enable` would do."""
 
     action: ReplicationAction

@@ -13,7 +13,7 @@ OUTBOUND_LAST_S = 2.0  # the end of a drain is reserved for outbound requests to
 DRAIN_CHECK_INTERVAL_S = 0.02
 RETAINED_CHECK_INTERVAL_S = 1.0  # without a deadline, a drain can last for weeks
 LAST_READING_S = 12.0  # the agent reads the metrics every 10 s
-DEFAULT_DRAIN = Drain(DRAIN_TIMEOUT_S, DRAIN_IDLE_S)
+DEFAULT_DRAIN = Drain(deadline_s=DRAIN_TIMEOUT_S, idle_s=DRAIN_IDLE_S)
 
 
 class Shutdown:

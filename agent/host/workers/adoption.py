@@ -66,7 +66,7 @@ class Adoption:
                     _LOG.info("proxy worker process %d already has a replacement; draining it", one.worker.pid)
                     await self._drainer.drain(one.worker)
             elif not one.worker.serving:
-                await one.worker.drain(Drain(0.0))
+                await one.worker.drain(Drain(deadline_s=0.0))
                 one.close()
             else:
                 if one.pong.draining:

@@ -43,7 +43,7 @@ class Drainer:
         self._before_drain = before_drain
         self._drain_time_s = drain_time_s
         self._last_idle_s = min(REPLACED_IDLE_S, drain_time_s / 2)
-        self.request = Drain(drain_time_s, self._last_idle_s)
+        self.request = Drain(deadline_s=drain_time_s, idle_s=self._last_idle_s)
         self.in_handover: list[Worker] = []  # no longer in a slot, and not yet watched by `replaced`
 
     async def drain(self, worker: Worker, *, may_retain: bool = True) -> None:
@@ -98,7 +98,7 @@ class Drainer:
 
     async def extend(self, worker: Worker) -> None:
         """Extend the drain of a previous agent's worker, so that it serves outbound traffic until it is replaced."""
-        request = Drain(self._drain_time_s, self._last_idle_s, outbound_s=self._drain_time_s)
+        request = Drain(deadline_s=self._drain_time_s, idle_s=self._last_idle_s, outbound_s=self._drain_time_s)
         try:
             await worker.client.call(request, timeout_s=CALL_TIMEOUT_S)
         except Unreachable as error:

@@ -38,7 +38,7 @@ class FailedHosts:
             await self._added.wait()
             self._added = trio.Event()
             addresses, nodes = zip(*sorted(self._hosts), strict=True)
-            request = ProbeHosts(addresses, nodes=nodes)
+            request = ProbeHosts(addresses=addresses, nodes=nodes)
             self._hosts.clear()
             async with trio.open_nursery() as nursery:
                 for worker in self._workers():

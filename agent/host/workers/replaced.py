@@ -117,7 +117,7 @@ class ReplacedWorkers:
     async def _ping(self, worker: Worker, client: ControlClient) -> None:
         """Update a worker's status. One that hangs is killed, because no deny could be enforced on it."""
         try:
-            pong = await client.call(Ping(self._clock_ahead_s(), keeps_replaced=True), timeout_s=HUNG_S)
+            pong = await client.call(Ping(clock_ahead_s=self._clock_ahead_s(), keeps_replaced=True), timeout_s=HUNG_S)
         except Unreachable as error:
             if not client.over.is_set():
                 worker.kill(str(error))

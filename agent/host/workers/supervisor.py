@@ -298,7 +298,11 @@ class WorkerSupervisor:
             self._sockets.close_all()  # otherwise new connections would hang in the backlog of these copies
             # No later agent can find dev mode workers, so they would only block its ports.
             outbound_s = 0.0 if self._exit_with_agent else OUTBOUND_S
-            request = self._drainer.request if as_replaced else Drain(DRAIN_TIMEOUT_S, DRAIN_IDLE_S, outbound_s)
+            request = (
+                self._drainer.request
+                if as_replaced
+                else Drain(deadline_s=DRAIN_TIMEOUT_S, idle_s=DRAIN_IDLE_S, outbound_s=outbound_s)
+            )
             async with trio.open_nursery() as nursery:
                 for place in self._places:
                     for worker in (place.worker, place.predecessor):
@@ -506,7 +510,7 @@ class WorkerSupervisor:
         _LOG.info("started worker %d", client.pid)
         with suppress(Unreachable):  # its first configuration reports the failure
             await client.call(
-                Ping(self._clock_ahead_s(), host_secret=self._host_secret.value), timeout_s=PING_TIMEOUT_S
+                Ping(clock_ahead_s=self._clock_ahead_s(), host_secret=self._host_secret.value), timeout_s=PING_TIMEOUT_S
             )
         return Worker(client, path, grants=Grants(path, self._directory.data_dir))
 
@@ -524,8 +528,8 @@ class WorkerSupervisor:
             if worker.grants is not None:
                 worker.grants.flush()
             ping = Ping(
-                self._clock_ahead_s(),
-                self._tickets.current(trio.current_time()),
+                clock_ahead_s=self._clock_ahead_s(),
+                ticket_secret=self._tickets.current(trio.current_time()),
                 reports_load=self._scaler.is_enabled,
                 host_secret=self._host_secret.value,
             )

@@ -542,7 +542,7 @@ class AgentAuthority:
                 pass
             case RequireTls():
                 await self._require(action)
-            case RevokeAgent(node, compromised=compromised):
+            case RevokeAgent(node=node, compromised=compromised):
                 is_repeated = is_revoked(self._store, node) and fold(node) in self._store.agent_tls.compromised
                 await self._revoke(node, keeps_admission=action.keeps_admission)
                 if compromised and not is_repeated:  # a revoked node has nothing from a later key

@@ -42,7 +42,7 @@ class Slot(msgspec.Struct, frozen=True):
     number: int
 
 
-class Dial(msgspec.Struct, frozen=True, tag=True):
+class Dial(msgspec.Struct, frozen=True, tag=True):  # positional: the tests of the node plugin build it so
     """A request for `count` unconnected sockets."""
 
     namespace: str

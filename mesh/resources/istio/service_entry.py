@@ -77,7 +77,7 @@ class ExternalPort(msgspec.Struct, frozen=True):
         return self.export_to is None or namespace in self.export_to
 
 
-class Endpoint(msgspec.Struct, frozen=True):
+class Endpoint(msgspec.Struct, frozen=True, kw_only=True):
     """An endpoint of an external service. `ports` is keyed by the port names of the ServiceEntry."""
 
     address: str
@@ -98,11 +98,11 @@ def endpoint_of(entry: Table) -> Endpoint:
     named = entry.table("ports")
     ports = {name: named.integer(name) for name in named.plain()}
     return Endpoint(
-        _reachable(entry.text("address"), f"{entry.where}.address"),
-        ports,
-        dict(entry.text_map("labels")),
-        entry.integer("weight") or 1,
-        entry.text("locality"),
+        address=_reachable(entry.text("address"), f"{entry.where}.address"),
+        ports=ports,
+        labels=dict(entry.text_map("labels")),
+        weight=entry.integer("weight") or 1,
+        locality=entry.text("locality"),
         service_account=entry.text("serviceAccount"),
     )
 

@@ -69,7 +69,9 @@ no-port not-imported permissive-mtls unknown-cluster
 
 @pytest.mark.parametrize("code", sorted({*GROUPS, *CONFIGURATION.split()}))
 def test_a_code_decides_the_group_and_the_level(code):
-    finding = next(check_policies([Analyzed(code, "api", "text", "fix", "", ())]))
+    finding = next(
+        check_policies([Analyzed(code=code, subject="api", text="text", advice="fix", qualifier="", objects=())])
+    )
     assert finding.shown == (GROUPS.get(code, "configuration"), "api", LEVELS.get(code, "warning"), "text", "fix")
     assert (finding.code, finding.objects) == (code, ())
 
@@ -97,7 +99,7 @@ def test_configuration_warnings_follow_those_about_live_traffic():
 
 @pytest.mark.parametrize(("code", "is_ok"), [("no-effect", True), ("no-workload", False)])
 def test_policies_are_ok_unless_a_finding_is_about_access(code, is_ok):
-    found = check_policies([Analyzed(code, "api", "", "", "", ())])
+    found = check_policies([Analyzed(code=code, subject="api", text="", advice="", qualifier="", objects=())])
     assert any((one.name, one.level) == ("policies", "ok") for one in found) == is_ok
 
 

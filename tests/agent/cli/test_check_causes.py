@@ -115,7 +115,18 @@ def diagnosed(
         ("db.example", {}, "100 of 100 calls failed in the last 60 s (from web)", "mesh tap"),
         (
             "api",
-            {"analysis": [Analyzed("no-instance", "api", "v2 is empty", "add one", "", ())]},
+            {
+                "analysis": [
+                    Analyzed(
+                        code="no-instance",
+                        subject="api",
+                        text="v2 is empty",
+                        advice="add one",
+                        qualifier="",
+                        objects=(),
+                    )
+                ]
+            },
             "v2 is empty",
             "add one",
         ),

@@ -92,7 +92,7 @@ async def test_a_revoked_machine_is_denied_within_a_second():
         await until(lambda: are_certified(lost, other, *cluster.servers()))
         await require(other)
         assert await lost.write(KvSet("k"))
-        await other.backend.ask(AgentTlsCall(RevokeAgent("lost")))
+        await other.backend.ask(AgentTlsCall(RevokeAgent(node="lost")))
         await trio.sleep(1)
         with pytest.raises(MeshError), trio.fail_after(30):
             await lost.backend.read(GetKv("k"), ReadOptions())
@@ -111,7 +111,7 @@ async def test_after_400_days_an_agent_renews_its_certificate_unless_it_was_revo
         await until(lambda: are_certified(server, client) and load_identity(folder).chain_pem)
         await require(client)
         await lost.kill()
-        await client.backend.ask(AgentTlsCall(RevokeAgent("lost")))
+        await client.backend.ask(AgentTlsCall(RevokeAgent(node="lost")))
         await until(lambda: load_identity(tmp_path / "raft").trust.revoked)
         await server.kill()
         monkeypatch.setattr("agent.system.cluster_time.HOLD_S", 0.0)
@@ -213,14 +213,14 @@ async def test_a_leader_does_not_revoke_itself():
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
         with pytest.raises(Refused, match="transfer-leader"):
-            await server.backend.ask(AgentTlsCall(RevokeAgent("s1")))
+            await server.backend.ask(AgentTlsCall(RevokeAgent(node="s1")))
 
 
 async def test_a_cluster_that_requires_mtls_rejects_unknown_agents_with_the_reason():
     async with world(expect=1) as cluster:
         server = await cluster.start_server("s1")
         await until(lambda: are_certified(server))
-        await server.backend.ask(AgentTlsCall(RevokeAgent("gone")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="gone")))
         await require(server)
         await until(lambda: server.cluster.port.is_closed)
         for what, (make, reason) in STRANGERS.items():
@@ -396,7 +396,7 @@ async def test_agents_that_were_off_for_months_come_back_unless_they_were_revoke
         client = await cluster.start_client("c1", folders["c1"])
         await until(lambda: read_agent(client).made_at_s >= later_s - 1)
         assert await client.write(KvSet("k"))
-        await server.backend.ask(AgentTlsCall(RevokeAgent("gone")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="gone")))
         await cluster.start_client("gone", folders["gone"])
         await until(lambda: "gone was revoked: it can rejoin only with a join token" in caplog.text)
 
@@ -447,7 +447,7 @@ async def test_the_old_ca_stays_for_a_running_agent_that_does_not_renew_and_serv
             csr = agents.request(agents.load_key(forged.key_pem), "c9")
             with pytest.raises(Refused, match="only running clients"):
                 await server.cluster.agent_authority.join(JoinCall(csr, "c9", role, certificate_pem=forged.chain_pem))
-        await server.backend.ask(AgentTlsCall(RevokeAgent("stuck")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="stuck")))
         assert (await server.backend.ask(forget)).roots == (new.certificate_pem,)
 
 
@@ -461,7 +461,7 @@ async def test_a_revoked_server_cannot_renew_itself_until_a_join_token_readmits_
         file = tmp_path / "raft" / FILE
         await until(lambda: file.exists() and b'"authority":{' in file.read_bytes())
         await lost.leave()
-        await leader.backend.ask(AgentTlsCall(RevokeAgent("s2")))
+        await leader.backend.ask(AgentTlsCall(RevokeAgent(node="s2")))
         port = leader.cluster.port
         await until(lambda: port.trust.revoked)
         later_s = time.time() + 20 * 86400

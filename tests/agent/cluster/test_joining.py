@@ -111,7 +111,7 @@ async def test_a_used_up_token_repeats_only_the_same_join(change):
         token, key = await token_of(server, ttl_s=3600.0), agents.new_key()
         await server.backend.ask(call := join_call(token, key))
         if change == "revoked":
-            await server.backend.ask(AgentTlsCall(RevokeAgent("new")))
+            await server.backend.ask(AgentTlsCall(RevokeAgent(node="new")))
         elif change == "late":
             cluster.clock_shifts_s["s1"] = REPEAT_S
         changed = {
@@ -302,9 +302,9 @@ async def test_revoking_a_host_revokes_the_token_that_admitted_it(is_recorded, m
         await join(machine(used, "Stolen"))
         cluster.clock_shifts_s["s1"] = 2 * REPEAT_S
         await join(machine(used, "retired"))
-        await server.backend.ask(AgentTlsCall(RevokeAgent("retired", keeps_admission=True)))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="retired", keeps_admission=True)))
         assert uses_left(server) == 8
-        await server.backend.ask(AgentTlsCall(RevokeAgent("stolen")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="stolen")))
         with pytest.raises(ConfigError, match="no such join token"):
             await join(machine(used, "renamed"))
         await join(machine(other, "next"))

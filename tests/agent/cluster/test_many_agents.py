@@ -78,7 +78,7 @@ async def test_a_join_does_not_end_the_polls_of_other_agents_but_a_revocation_do
         await server.backend.ask(call)
         await trio.testing.wait_all_tasks_blocked()
         assert not received
-        await server.backend.ask(AgentTlsCall(RevokeAgent("c1")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="c1")))
         await until(lambda: received)
         assert list(received[0].revoked) == ["c1"]
 

@@ -50,7 +50,7 @@ class Host:
 
     def ping(self, ahead_s, secret=SECRET):
         for worker in self.workers:
-            worker.ask(Ping(ahead_s, host_secret=secret))
+            worker.ask(Ping(clock_ahead_s=ahead_s, host_secret=secret))
 
     def change(self, web=None, api=None):
         self.web, self.api = replace(self.web, **web or {}), replace(self.api, **api or {})

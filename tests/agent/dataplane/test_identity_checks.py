@@ -120,13 +120,13 @@ def test_a_host_whose_clock_is_past_a_certificates_expiry_serves_it_by_the_clust
     hops = pair.hops()
     hops.serve()
     leaf = pair.authority.leaf("web", not_before_s=time.time() - 100, not_after_s=time.time() - 1)
-    pair.worker.ask(Ping(-50.0))
+    pair.worker.ask(Ping(clock_ahead_s=-50.0))
     try:
         client = hops.tls_client(leaf=leaf)
         client.send(GET)
         assert client.read_message()[1] == b"ok"
     finally:
-        pair.worker.ask(Ping(0.0))
+        pair.worker.ask(Ping(clock_ahead_s=0.0))
 
 
 def test_sessions_are_never_resumed(pair):

@@ -343,11 +343,11 @@ def test_a_worker_ends_learning_by_itself_and_closes_the_learned_connections(pai
     client.send(b"x")
     assert hops.app().read(1) == b"x"
     assert [pair_ages(pair)["backup", "learned"] for _ in range(2)] == [0, 0]  # an open connection is in use
-    pair.worker.ask(Ping(601.0))
+    pair.worker.ask(Ping(clock_ahead_s=601.0))
     try:
         assert client.was_reset() or client.at_end()
     finally:
-        pair.worker.ask(Ping(0.0))
+        pair.worker.ask(Ping(clock_ahead_s=0.0))
     assert pair_ages(pair)["backup", "learned"] > 0
 
 

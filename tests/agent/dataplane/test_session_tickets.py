@@ -97,12 +97,12 @@ def test_clients_with_one_request_for_each_connection_keep_resuming(edge, versio
 @VERSIONS
 def test_a_session_resumes_only_under_the_secret_of_its_first_handshake(pair, edge, version):
     context = browser(version=version)
-    pair.worker.ask(Ping(None, b"first"))
+    pair.worker.ask(Ping(clock_ahead_s=None, ticket_secret=b"first"))
     session = first_session(edge, context)
 
-    pair.worker.ask(Ping(None, b"second"))
+    pair.worker.ask(Ping(clock_ahead_s=None, ticket_secret=b"second"))
     assert not resumes(edge, context, session)
-    pair.worker.ask(Ping(None, b"first"))
+    pair.worker.ask(Ping(clock_ahead_s=None, ticket_secret=b"first"))
     pair.worker.ask(Ping())  # as from an earlier agent
     assert resumes(edge, context, session)
 
@@ -155,7 +155,7 @@ def test_a_worker_stops_using_a_secret_that_its_agent_does_not_replace():
 
 
 def test_a_ping_does_not_show_the_secret():
-    assert "hidden" not in repr(Ping(0.0, b"hidden"))
+    assert "hidden" not in repr(Ping(clock_ahead_s=0.0, ticket_secret=b"hidden"))
 
 
 def test_without_access_to_openssl_each_context_keeps_its_own_key(monkeypatch, caplog):

@@ -72,8 +72,8 @@ class Scene:
 
     def canary(self):
         """Return the analysis of a step that sends all traffic to v2."""
-        shift = Shift("v1", "v2", 0, connections=True)
-        analysis = Analysis(shift, Limits(1.0, 0.0, 10), LATENCY_BOUNDS_MS)
+        shift = Shift(old="v1", new="v2", percent=0, connections=True)
+        analysis = Analysis(shift, Limits(error_percent_max=1.0, p99_ms_max=0.0, requests_min=10), LATENCY_BOUNDS_MS)
         self.look(analysis)
         analysis.begin_step(100)
         self.route("v2")

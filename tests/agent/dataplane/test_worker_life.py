@@ -341,7 +341,7 @@ def test_a_drain_ends_inbound_first_and_outbound_when_inbound_is_over(own):
     direct.send(GET)
     app = hops.app()
     app.read_message()
-    assert own.worker.ask(Drain(NEVER_S, idle_s=1.0, outbound_s=0.01)) == Ack(own._version)
+    assert own.worker.ask(Drain(deadline_s=NEVER_S, idle_s=1.0, outbound_s=0.01)) == Ack(own._version)
     wait_until(lambda: not accepts(hops.address, hops.inbound_port))
     for _ in range(100):  # longer than outbound_s: the request under way may still need to call others
         assert accepts(hops.address, hops.outbound_port)
@@ -357,7 +357,7 @@ def test_a_drain_ends_inbound_first_and_outbound_when_inbound_is_over(own):
 @pytest.mark.parametrize("by_signal", [False, True])
 def test_a_more_urgent_drain_ends_the_one_before(own, by_signal):
     hops = own.hops()
-    assert own.worker.ask(Drain(NEVER_S, outbound_s=LATE_S)) == Ack(own._version)
+    assert own.worker.ask(Drain(deadline_s=NEVER_S, outbound_s=LATE_S)) == Ack(own._version)
     wait_until(lambda: not accepts(hops.address, hops.inbound_port))
     assert accepts(hops.address, hops.outbound_port)
     if by_signal:  # as when the host shuts down
@@ -375,7 +375,9 @@ def test_a_draining_worker_serves_one_more_request_on_an_idle_connection(own):
     for peer in (client, idle):
         peer.send(GET)
         assert peer.read_message()[1] == b"ok"
-    assert own.worker.ask(Drain(NEVER_S, idle_s=LATE_S, outbound_s=LATE_S)) == Ack(own._version)  # inbound only
+    assert own.worker.ask(Drain(deadline_s=NEVER_S, idle_s=LATE_S, outbound_s=LATE_S)) == Ack(
+        own._version
+    )  # inbound only
     assert own.worker.ping().draining  # it was asked before; now it does
     client.send(GET)
     head, body = client.read_message()
@@ -383,7 +385,7 @@ def test_a_draining_worker_serves_one_more_request_on_an_idle_connection(own):
     assert b"connection: close" in head
     assert client.at_end()
     client.close()
-    assert own.worker.ask(Drain(NEVER_S, idle_s=0.05)) == Ack(own._version)
+    assert own.worker.ask(Drain(deadline_s=NEVER_S, idle_s=0.05)) == Ack(own._version)
     assert idle.at_end()  # no request arrived within `idle_s`
     idle.close()
     assert own.worker.process.wait(DEADLINE_S) == 0
@@ -420,7 +422,7 @@ def test_a_keep_alive_response_in_flight_at_a_drain_is_not_the_last(own):
     app.read_message()
     app.send(OK[:-1])
     assert b"connection: close" not in client.read_head()
-    assert own.worker.ask(Drain(NEVER_S, idle_s=LATE_S)) == Ack(own._version)
+    assert own.worker.ask(Drain(deadline_s=NEVER_S, idle_s=LATE_S)) == Ack(own._version)
     assert own.worker.ping().draining
     app.send(OK[-1:])
     assert client.read(2) == b"ok"

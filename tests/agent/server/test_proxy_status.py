@@ -125,7 +125,7 @@ async def test_a_revoked_agent_is_not_stale():
         await until(lambda: not server.cluster.subscriptions.stream_ages_s())
         await pass_a_minute(server)
         await listed(server.backend, {}, ("c1",))
-        await server.backend.ask(AgentTlsCall(RevokeAgent("c1")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="c1")))
         await listed(server.backend, {})
 
 

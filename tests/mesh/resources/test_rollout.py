@@ -54,7 +54,12 @@ def test_a_canary_fails_on_its_error_rate_or_latency(answers, problem):
 
 
 def test_without_a_limit_any_latency_passes():
-    assert Limits(1.0, 0.0, 1).problem(ResponseCounts(100, 0, (0, 0, 0, 100)), BOUNDS) == ""
+    assert (
+        Limits(error_percent_max=1.0, p99_ms_max=0.0, requests_min=1).problem(
+            ResponseCounts(100, 0, (0, 0, 0, 100)), BOUNDS
+        )
+        == ""
+    )
 
 
 def counted(target: str, requests: int = 0, **details: int) -> TargetReport:
@@ -62,7 +67,7 @@ def counted(target: str, requests: int = 0, **details: int) -> TargetReport:
 
 
 def step(percent: float, *reports: TargetReport, connections=False, missing=()) -> Analysis:
-    analysis = Analysis(Shift("v1", "v2", 0, connections=connections), LIMITS, BOUNDS)
+    analysis = Analysis(Shift(old="v1", new="v2", percent=0, connections=connections), LIMITS, BOUNDS)
     analysis.look([], ())
     analysis.begin_step(percent)
     analysis.look(reports, missing)
@@ -149,7 +154,7 @@ def waiting(target: str, count: int, age_s: float, *, is_overdue: bool = False) 
 
 
 def after_a_minute(percent: float, *reports: TargetReport, limits: Limits = LIMITS) -> Analysis:
-    analysis = Analysis(Shift("v1", "v2", 0), limits, BOUNDS)
+    analysis = Analysis(Shift(old="v1", new="v2", percent=0), limits, BOUNDS)
     analysis.look([], ())
     analysis.begin_step(percent)
     analysis.look(reports, (), 60.0)
@@ -193,7 +198,9 @@ def test_a_version_that_finishes_nothing_fails():
 
 @pytest.mark.parametrize(("age_s", "fails"), [(0.3, False), (6.0, True)])
 def test_a_step_waits_for_its_last_requests_but_not_for_later_ones(age_s, fails):
-    analysis = after_a_minute(50, OLD, NEW, waiting("v2.api", 50, 2), limits=Limits(1.0, 0.0, 100))
+    analysis = after_a_minute(
+        50, OLD, NEW, waiting("v2.api", 50, 2), limits=Limits(error_percent_max=1.0, p99_ms_max=0.0, requests_min=100)
+    )
     assert (analysis.problem(), analysis.missing_evidence()[:33]) == ("", "50 of 250 requests are unfinished")
     analysis.look([OLD, NEW, waiting("v2.api", 50, age_s)], (), 64.0)
     assert (bool(analysis.problem()), bool(analysis.missing_evidence())) == (fails, fails)

@@ -33,7 +33,7 @@ def table(*targets: tuple[str, int]) -> RouteTable:
 
 
 def under(percent: float, *targets: tuple[str, int]) -> dict[str, int]:
-    return shares(apply_shifts(table(*targets), "api", {"api": Shift("v1", "v2", percent)}))[0]
+    return shares(apply_shifts(table(*targets), "api", {"api": Shift(old="v1", new="v2", percent=percent)}))[0]
 
 
 @pytest.mark.parametrize(
@@ -68,13 +68,13 @@ def test_a_shift_keeps_the_other_settings_of_rules():
     action = Forward((WeightedTarget("v1.api", 1, request_headers=edits),), prefix_rewrite="/x")
     response = Rule(DirectResponse(204))
     given = RouteTable((VirtualHost((Rule(action, name="a"), response)),))
-    first, last = apply_shifts(given, "api", {"api": Shift("v1", "v2", 50)}).hosts[0].rules
+    first, last = apply_shifts(given, "api", {"api": Shift(old="v1", new="v2", percent=50)}).hosts[0].rules
     assert (first.name, first.action.prefix_rewrite, last) == ("a", "/x", response)
     assert [one.request_headers for one in first.action.targets] == [edits, edits]
 
 
 def chain(service: str, *entries: ConfigEntry):
-    canary = ServiceResources(ServiceRef("api"), shifts=(Sourced(Shift("v1", "v2", 25)),))
+    canary = ServiceResources(ServiceRef("api"), shifts=(Sourced(Shift(old="v1", new="v2", percent=25)),))
     config = TrafficConfig(by_name((HTTP, SUBSETS, *entries)), {"api": (canary,)})
     return compile_chain(service, config, datacenter="dc1")
 
@@ -114,7 +114,7 @@ ONE_PORT = (RouteMatch(ports=(443,)),)
 )
 def test_connections_are_split_only_by_a_canary_that_asks_for_it(connections, rules, wanted):
     routes = (TcpRouteSet(rules, Source("VirtualService", "api")),) if rules else ()
-    shifts = (Sourced(Shift("v1", "v2", 25, connections=connections)),)
+    shifts = (Sourced(Shift(old="v1", new="v2", percent=25, connections=connections)),)
     resources = ServiceResources(ServiceRef("api"), shifts=shifts, tcp_routes=routes)
     found = compile_chain("api", TrafficConfig(by_name((SUBSETS,)), {"api": (resources,)}), datacenter="dc1")
     assert [{one.target: one.weight for one in rule.targets} for rule in found.tcp_routes] == wanted
@@ -124,4 +124,7 @@ def test_a_canary_of_connections_does_not_make_the_service_http():
     spec = {"host": "api", "from": "v1", "to": "v2", "percent": 25, "connections": True}
     entry = entry_of(Document("Canary", "api", spec=spec))
     current = translate(document_of(entry))
-    assert (list(current.shifts.values()), current.http) == ([Shift("v1", "v2", 25, connections=True)], frozenset())
+    assert (list(current.shifts.values()), current.http) == (
+        [Shift(old="v1", new="v2", percent=25, connections=True)],
+        frozenset(),
+    )

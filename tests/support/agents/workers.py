@@ -209,7 +209,7 @@ class WorkerProcess:
         return sum(value for key, value in self.counters().items() if key == name or key.startswith(name + "{"))
 
     def drain(self, deadline_s=5.0):
-        return self.ask(Drain(deadline_s))
+        return self.ask(Drain(deadline_s=deadline_s))
 
     @property
     def pid(self):

@@ -177,7 +177,7 @@ class Replication(msgspec.Struct, rename="pascal", frozen=True):
     last_error_message: str = ""
 
 
-class Root(msgspec.Struct, rename="pascal", frozen=True):
+class Root(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     """A root certificate of the service CA."""
 
     active: bool
@@ -275,7 +275,7 @@ class Proxies(msgspec.Struct, rename="pascal", frozen=True):
     replaced_workers: tuple[ReplacedWorker, ...] = ()
 
 
-class Analyzed(msgspec.Struct, rename="pascal", frozen=True):
+class Analyzed(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     """One row of /v1/resources/analysis."""
 
     code: str

@@ -19,7 +19,7 @@ CALLERS_MAX: Final = 5  # per agent
 _ALIVE: Final = 1
 
 
-class ServerBackups(msgspec.Struct, rename="pascal", frozen=True):
+class ServerBackups(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     """An item of /v1/operator/backups."""
 
     node: str

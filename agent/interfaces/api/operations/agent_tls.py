@@ -158,7 +158,7 @@ class AgentTlsApi(Endpoints):
         compromised, keeps = request.params.has("compromised"), request.params.flag("keep-join-token")
         if compromised and keeps:
             raise InvalidRequest("A compromised node has its join token, so that token cannot be kept")
-        action = RevokeAgent(node, compromised=compromised, keeps_admission=keeps)
+        action = RevokeAgent(node=node, compromised=compromised, keeps_admission=keeps)
         return json_response(_status(await self._operate(request.token, action)))
 
     @route(

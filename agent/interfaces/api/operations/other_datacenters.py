@@ -42,14 +42,14 @@ class OtherDatacentersApi(Endpoints):
         answer=list[EntryReplication],
     )
     async def _secondaries(self, request: ApiRequest) -> ApiResponse:
-        own = await self._backend.ask(ReplicationCall("brief"))
+        own = await self._backend.ask(ReplicationCall(action="brief"))
         silent = ReplicationReport(datacenter="", primary=own.datacenter, mode="unset", problem="it does not respond")
         reports = {name: replace(silent, datacenter=name) for name in ([] if own.primary else await self._names())}
 
         async def read_status(name: str) -> None:
             with trio.move_on_after(_RESPONSE_S), suppress(MeshError):
                 while True:  # until the latest write has arrived there
-                    report = await self._backend.in_datacenter(name).ask(ReplicationCall("status"))
+                    report = await self._backend.in_datacenter(name).ask(ReplicationCall(action="status"))
                     reports[name] = visible_report(report, request.rights)
                     if report.mode != "on" or report.problem or report.index >= own.last_change_index:
                         return
@@ -67,7 +67,7 @@ class OtherDatacentersApi(Endpoints):
         answer=RemoteUse,
     )
     async def _remote_use(self, request: ApiRequest) -> ApiResponse:
-        own, names = await self._backend.ask(ReplicationCall("brief")), await self._names()
+        own, names = await self._backend.ask(ReplicationCall(action="brief")), await self._names()
         query = ListServiceHealth(request.captures["service"])
 
         async def rule_out(name: str) -> None:

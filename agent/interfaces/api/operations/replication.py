@@ -109,7 +109,7 @@ class EntryReplicationApi(Endpoints):
         is_dry_run = request.params.flag("dry-run")
         if fields.boolean("Enabled"):
             call = ReplicationCall(
-                "preview" if is_dry_run else "enable",
+                action="preview" if is_dry_run else "enable",
                 drops_identical=fields.boolean("DropIdentical"),
                 drops_local=fields.boolean("DropLocal"),
             )
@@ -129,7 +129,7 @@ class EntryReplicationApi(Endpoints):
         return await self._perform(request, "preview-resume" if request.params.flag("dry-run") else "resume")
 
     async def _perform(self, request: ApiRequest, action: ReplicationAction) -> ApiResponse:
-        return json_response(report_json(await self._call(request.token, ReplicationCall(action))))
+        return json_response(report_json(await self._call(request.token, ReplicationCall(action=action))))
 
 
 def report_json(report: ReplicationReport) -> EntryReplication:

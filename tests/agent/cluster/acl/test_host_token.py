@@ -96,7 +96,7 @@ async def test_the_token_ends_with_the_membership(how):
             await client.leave()
         else:
             off = RequireTls(required=True, force=True, host_tokens=False)
-            await server.backend.ask(AgentTlsCall(RevokeAgent("c1") if how == "revoked" else off))
+            await server.backend.ask(AgentTlsCall(RevokeAgent(node="c1") if how == "revoked" else off))
         await until(lambda: not tokens_of_host(server.cluster.store.acl, "c1"))
         with pytest.raises(MeshError):
             await server.backend.ask(HostTokenCall(node="C1").said_by(Principal(agent="C1")))

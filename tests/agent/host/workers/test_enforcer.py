@@ -141,7 +141,7 @@ async def test_a_worker_that_cannot_enforce_denies_is_killed_and_replaced(host, 
     if is_draining:
         async with trio.open_nursery() as nursery:
             await nursery.start((client := await connect(host.folder / "workers/1.sock")).run)
-            await client.call(Drain(600.0), timeout_s=DEADLINE_S)
+            await client.call(Drain(deadline_s=600.0), timeout_s=DEADLINE_S)
             client.close()
     crashes.expect(f"process {old.pid} was ended by SIGKILL")
     async with host.agent("B") as workers:

@@ -204,7 +204,16 @@ async def test_a_new_leaders_backup_restores_and_check_names_the_server_without_
 
 
 def reported(**changes: object) -> ServerBackups:
-    healthy = ServerBackups("s1", True, "", "/b", HOUR_S, "f.snap", datetime.fromtimestamp(START_S, UTC), "")
+    healthy = ServerBackups(
+        node="s1",
+        leader=True,
+        query_error="",
+        path="/b",
+        interval_seconds=HOUR_S,
+        last_file="f.snap",
+        last_success=datetime.fromtimestamp(START_S, UTC),
+        last_error_message="",
+    )
     return msgspec.structs.replace(healthy, **changes)
 
 

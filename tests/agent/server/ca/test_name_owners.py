@@ -155,7 +155,7 @@ async def test_a_revocation_covers_the_certificates_of_one_host_and_name_until_a
         await server.backend.ask(GrantNamesCall(node="evil", names=("web",), revokes=True))
         again = await leaf_of(evil, "web")
         assert revoked(*lost, *kept, again) == [True] * 3 + [False] * 3
-        assert not (await server.backend.ask(AgentTlsCall(RevokeAgent("evil")))).revocation_gaps
+        assert not (await server.backend.ask(AgentTlsCall(RevokeAgent(node="evil")))).revocation_gaps
         assert revoked(*kept, again) == [False, True, True]
         assert not revocations_of(revocations.without_expired(good.store.roots.rows, again.valid_before_s + 3600))
         monkeypatch.setattr(revocations, "REVOCATIONS_MAX", 2)
@@ -165,7 +165,9 @@ async def test_a_revocation_covers_the_certificates_of_one_host_and_name_until_a
         with pytest.raises(Refused, match="are revoked"):
             await server.backend.ask(GrantNamesCall(node="good", names=("web",), revokes=True))
         assert revoked(*kept) == [True, True]
-        assert "above the limit" in (await server.backend.ask(AgentTlsCall(RevokeAgent("good")))).revocation_gaps[0]
+        assert (
+            "above the limit" in (await server.backend.ask(AgentTlsCall(RevokeAgent(node="good")))).revocation_gaps[0]
+        )
 
 
 def is_rejected(store, leaf):
@@ -188,8 +190,8 @@ async def test_only_the_revocable_leaves_of_hosts_are_extended():
         for agent in ("*", "web-0123456789ab-k01234567"):
             assert not leaf_terms(host.store, "dc1", "web", request.said_by(Principal(agent=agent))).extends
 
-        await server.backend.ask(AgentTlsCall(RevokeAgent("web-0123456789ab-k01234567")))
-        await server.backend.ask(AgentTlsCall(RevokeAgent(host.node)))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="web-0123456789ab-k01234567")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node=host.node)))
         assert len(revocations_of(host.store.roots.rows)) == 1
         assert [is_rejected(host.store, leaf) for leaf in leaves] == [True, True, True, False]
 
@@ -537,7 +539,7 @@ async def test_a_removed_hosts_names_go_to_no_other_host_even_under_its_node_nam
     async with two_hosts() as (cluster, server, good, evil):
         await good.claim("db")
         if how == "revoked":
-            await server.backend.ask(AgentTlsCall(RevokeAgent("good")))
+            await server.backend.ask(AgentTlsCall(RevokeAgent(node="good")))
             await good.running.kill()
         else:
             await good.running.leave()

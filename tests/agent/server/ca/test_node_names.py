@@ -90,7 +90,7 @@ async def test_a_revoked_agent_that_is_still_in_gossip_does_not_hold_its_name():
         await cluster.start_server("s1")
         old = await cluster.start_client("host")
         server = await secure(cluster)
-        await server.backend.ask(AgentTlsCall(RevokeAgent("host")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="host")))
         await until(lambda: old.cluster.join_statistics()["rejected"] == "true")
         assert (await server.backend.ask(await join_call(server, "host"))).certificate_pem
         with pytest.raises(Refused, match="is in use"):
@@ -112,7 +112,7 @@ async def test_a_revocation_matches_the_name_in_any_case():
         await cluster.start_server("s1")
         await cluster.start_client("host")
         server = await secure(cluster)
-        assert "host" in (await server.backend.ask(AgentTlsCall(RevokeAgent("HOST")))).revoked
+        assert "host" in (await server.backend.ask(AgentTlsCall(RevokeAgent(node="HOST")))).revoked
 
 
 async def test_a_client_cannot_introduce_a_datacenter():

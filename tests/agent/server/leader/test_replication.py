@@ -119,7 +119,7 @@ class Leader:
         self._nursery.start_soon(run, self._term)
 
     async def operate(self, action="status", **fields):
-        return await self._control.answer(ReplicationCall(action, **fields))
+        return await self._control.answer(ReplicationCall(action=action, **fields))
 
     def backup(self):
         return zlib.compress(b"".join(snapshot.capture(self.store, as_backup=True)()))

@@ -293,11 +293,11 @@ async def test_a_restored_primary_neither_deletes_nor_revives_a_token_until_repl
         await until_paused(other, "dc1 went back to an earlier state")
         assert (await may_write(other, LATE, "dc2"), await may_write(other, APP, "dc2")) == (True, False)
         with pytest.raises(PermissionDenied):
-            await other.backend.on_behalf(LATE).ask(ReplicationCall("resume"))
+            await other.backend.on_behalf(LATE).ask(ReplicationCall(action="resume"))
         admin = other.backend.on_behalf(ADMIN)
-        plan = await admin.ask(ReplicationCall("preview-resume"))
+        plan = await admin.ask(ReplicationCall(action="preview-resume"))
         assert [(one.change, one.name) for one in plan.acl_changes] == [("create", "app"), ("delete", "late")]
-        assert (await admin.ask(ReplicationCall("resume"))).pause == ""
+        assert (await admin.ask(ReplicationCall(action="resume"))).pause == ""
         await until(lambda: other.cluster.store.acl.token_of(APP))
         assert not await may_write(other, LATE, "dc2")
 

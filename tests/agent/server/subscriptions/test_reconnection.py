@@ -90,7 +90,7 @@ async def test_a_revoked_agent_learns_that_without_waiting_for_a_turn(large, mon
     async with world(expect=1) as cluster:
         server, client = await cluster.start_server("s1"), await cluster.start_client("c1")
         await stream_of(client)
-        await server.backend.ask(AgentTlsCall(RevokeAgent("c1")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="c1")))
         await until(client.cluster.is_rejected)
 
 
