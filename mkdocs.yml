@@ -162,7 +162,6 @@ nav:
           - reference/limits.md
           - reference/metrics.md
           - reference/response-flags.md
-          - reference/old-upgrades.md
           - reference/maturity.md
           - reference/test-results.md
           - benchmarks.md

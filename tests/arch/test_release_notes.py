@@ -1,4 +1,4 @@
-"""The changelog has every release, and links to its steps in the upgrade guide. The test results are current."""
+"""The changelog has every release, with the steps for its predecessor's data. The test results are current."""
 
 import csv
 import re
@@ -27,9 +27,15 @@ def test_the_changelog_has_this_version_and_every_release():
     assert [re.search(r"commit `(\w+)`", heading)[1] for heading in reversed(released)] == list(RELEASES)
 
 
-@pytest.mark.parametrize(("heading", "earlier"), list(pairwise(NOTES)), ids=version_in)
-def test_a_release_links_to_its_upgrade_notes(heading, earlier):
-    assert f".md#upgrade-from-{version_in(earlier).replace('.', '')})" in NOTES[heading]
+def test_this_version_begins_with_the_operators_steps_and_links_to_the_upgrade_guide():
+    current, previous, *_ = NOTES
+    assert re.findall(r"^### (.*)", NOTES[current], re.MULTILINE)[0] == "What you must do"
+    assert f"upgrade.md#upgrade-from-{version_in(previous).replace('.', '')})" in NOTES[current]
+
+
+@pytest.mark.parametrize(("heading", "earlier"), list(pairwise(NOTES))[1:], ids=version_in)
+def test_a_release_keeps_the_steps_for_the_data_of_its_predecessor(heading, earlier):
+    assert f"\n### Data of {version_in(earlier)}\n" in NOTES[heading]
 
 
 def test_the_page_of_test_results_has_the_saved_results_and_todays_expected_failures():

@@ -7,12 +7,14 @@ from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
+from agent.upgrade.change import RELEASE
+from mesh.agent_levels import PREVIOUS
 from tests.manual.hosts import Shell, shells
 from tests.manual.pages import DEFAULT_HOST, ROOT, Command, File
 from tests.migrate.consul import CONSUL, CONSUL_TOKEN
 from tests.support.credentials import oidc_provider
 from tests.support.host.needs import needs
-from tests.tools.record_release import checkout
+from tests.tools.record_release import RELEASES, checkout
 
 SERVERS = ("server1", "server2", "server3")
 AGENTS = (*SERVERS, "client1")
@@ -119,18 +121,21 @@ def behind_nat(folder: Path) -> Iterator[dict[str, Shell]]:
 
 @contextmanager
 def released(folder: Path) -> Iterator[dict[str, Shell]]:
-    """A secured cluster of release 0.2.0. /opt/mesh links to /opt/mesh-0.2.0, and /opt/mesh-0.9.0 runs our sources."""
+    """A secured cluster of the previous release, with two instances of `api`. Each release has a folder in /opt."""
     command = Path(sys.executable).with_name("mesh")
-    for version, sources in (("0.2.0", checkout("d954ec0b")), ("0.9.0", ROOT)):
+    for version, sources in ((PREVIOUS.name, checkout(RELEASES[-1])), (RELEASE, ROOT)):
         _script(folder / f"opt/mesh-{version}/bin/mesh", f'PYTHONPATH={sources} exec {command} "$@"')
     with installed(folder) as started:
         for shell in started.values():
             shell.make_private("/opt")
-            shell.require(f"cp -r {folder}/opt/* /opt && ln -sT mesh-0.2.0 /opt/mesh && PATH=/opt/mesh/bin:$PATH")
+            shell.require(f"cp -r {folder}/opt/* /opt && ln -sT mesh-{PREVIOUS.name} /opt/mesh")
+            shell.require("PATH=/opt/mesh/bin:$PATH")
         _start_cluster(
             started,
             "mesh secure >management.token && mesh acl mode -token-file=management.token -default-policy=deny deny",
         )
+        for port in (8081, 8082):
+            started["client1"].require(f"mesh service add api -port {port} -id api-{port}")
         yield started
 
 

@@ -21,7 +21,7 @@ INSPECTIONS = {
     "proxy-config endpoints", "proxy-config envoy", "proxy-config listeners", "proxy-config targets", "tap", "traffic",
     "watch",
 }  # fmt: skip
-# The first is named in a finding's text, and is no fix. test_root_on_hosts.py runs the second, on a cluster of 0.4.0.
+# The first is named in a finding's text, and is no fix. test_root_on_hosts.py runs the second, on the data of 0.4.0.
 # The examples of docs/how-to/add-or-remove-host.md run the third.
 repairs = {"apply", "acl host-tokens enable", "join"}
 repairs |= {"workloads catch-up", "workloads enable"}  # tests/packages/test_own_failures.py runs these

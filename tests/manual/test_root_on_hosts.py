@@ -58,7 +58,7 @@ def test_root_keeps_its_host_without_servers_and_loses_everything_when_revoked(t
         see(server, ACCESS, "[]")
 
 
-def test_one_command_moves_a_cluster_of_0_4_to_host_tokens(tmp_path_factory):
+def test_one_command_moves_the_stopped_data_of_0_4_to_host_tokens(tmp_path_factory):
     folder = tmp_path_factory.mktemp("m")
     with installed(folder, ("server1", "host1")) as shells:
         server, host = shells.values()
@@ -68,8 +68,11 @@ def test_one_command_moves_a_cluster_of_0_4_to_host_tokens(tmp_path_factory):
         old = "PATH=$PWD/old:$PATH"
         command = server.require(f"{old} mesh init").splitlines()[-1]
         host.require(f"{old} {command} && {old} mesh service add web -port 8000")
-        for shell in shells.values():
-            shell.require("systemctl restart mesh")
+        for shell in (host, server):
+            shell.require("systemctl stop mesh")
+        server.require("mesh upgrade check -config-dir=/etc/mesh.d -accept")
+        for shell in (server, host):
+            shell.require("systemctl start mesh")
         for shell in shells.values():
             see(shell, ACCESS, '["mesh acl host-tokens enable"]')
         assert "-credential" in server.require("mesh join-token create -command")
