@@ -68,6 +68,8 @@ def test_one_command_moves_the_stopped_data_of_0_4_to_host_tokens(tmp_path_facto
         old = "PATH=$PWD/old:$PATH"
         command = server.require(f"{old} mesh init").splitlines()[-1]
         host.require(f"{old} {command} && {old} mesh service add web -port 8000")
+        handshake = f"openssl s_client -connect {host.address}:21000 </dev/null 2>&1"
+        see(host, handshake, "...BEGIN CERTIFICATE...")  # a worker of 0.4.0 crashes if its agent stops during its start
         for shell in (host, server):
             shell.require("systemctl stop mesh")
         server.require("mesh upgrade check -config-dir=/etc/mesh.d -accept")
