@@ -58,7 +58,7 @@ def test_root_keeps_its_host_without_servers_and_loses_everything_when_revoked(t
         see(server, ACCESS, "[]")
 
 
-def test_one_command_moves_the_stopped_data_of_0_4_to_host_tokens(tmp_path_factory):
+def test_one_command_moves_the_stopped_data_of_0_4_to_host_tokens(tmp_path_factory, crashes):
     folder = tmp_path_factory.mktemp("m")
     with installed(folder, ("server1", "host1")) as shells:
         server, host = shells.values()
@@ -72,6 +72,7 @@ def test_one_command_moves_the_stopped_data_of_0_4_to_host_tokens(tmp_path_facto
         see(host, handshake, "...BEGIN CERTIFICATE...")  # a worker of 0.4.0 crashes if its agent stops during its start
         for shell in (host, server):
             shell.require("systemctl stop mesh")
+        crashes.expect("it is too old for this agent")  # the workers have outlived their agent
         server.require("mesh upgrade check -config-dir=/etc/mesh.d -accept")
         for shell in (server, host):
             shell.require("systemctl start mesh")

@@ -1,6 +1,5 @@
-Kind     = "service-defaults"
-Name     = "shop-api"
-Protocol = "http"
+Kind = "service-defaults"
+Name = "shop-api"
 RateLimits = {
   InstanceLevel = {
     RequestsPerSecond = 1
