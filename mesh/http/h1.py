@@ -50,21 +50,15 @@ method, authority or status. In that case, call `send_response` again with a 500
 
 from typing import Final
 
-from mesh.http.events import END, EndOfMessage, Rejected, RequestEvent, ResponseEvent
+from mesh.http.events import Rejected
 from mesh.http.fields import Headers, response_has_body
 from mesh.http.head import SENT_PATH, RequestHead, ResponseHead
 from mesh.http.path import DEFAULT_POLICY
 from mesh.http.path_policy import PathPolicy
 from mesh.http.receive_request import RequestReceiver
 from mesh.http.receive_response import ResponseReceiver
-from mesh.http.send import REASONS, BodySender, length_line, request_bytes, response_bytes, upgrade_lines
-from mesh.http.trailers import Trailers
+from mesh.http.send import BodySender, length_line, request_bytes, response_bytes, upgrade_lines
 from mesh.http.writers import RequestWriter, ResponseWriter
-
-__all__ = [
-    "CONTINUE", "END", "REASONS", "ClientConnection", "EndOfMessage", "Rejected", "RequestEvent", "RequestHead",
-    "ResponseEvent", "ResponseHead", "ServerConnection", "Trailers",
-]  # fmt: skip
 
 CONTINUE: Final = b"HTTP/1.1 100 Continue\r\n\r\n"
 

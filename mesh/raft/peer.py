@@ -45,8 +45,6 @@ from mesh.raft.progress import Progress
 from mesh.raft.ready import Compaction, LeadershipChanged, Ready, Role, Write
 from mesh.raft.replication import ChunkWanted, Leader, ReadReady
 
-__all__ = ["LeadershipChanged", "Peer", "Ready", "Role", "Write"]
-
 TERM_JUMP_MAX = 1 << 20
 """The most that the term of an unknown server may be ahead. There is no limit for members."""
 

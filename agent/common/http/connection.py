@@ -30,9 +30,11 @@ from agent.system.logs.repeats import RepeatedLog
 from agent.system.runtime import Runtime
 from agent.system.slices import take_turn
 from mesh.errors import MeshError, ProtocolError
+from mesh.http.events import END, EndOfMessage, Rejected, RequestEvent
 from mesh.http.fields import response_has_body
-from mesh.http.h1 import CONTINUE, END, EndOfMessage, Rejected, RequestEvent, ServerConnection, Trailers
+from mesh.http.h1 import CONTINUE, ServerConnection
 from mesh.http.head import RequestHead, ResponseHead
+from mesh.http.trailers import Trailers
 
 _LOG = logging.getLogger("mesh.http")
 

@@ -5,9 +5,11 @@ import socket
 from typing import Final
 
 from agent.dataplane.downstream.http_accepted import KEEP_ALIVE_TIMEOUT_S, HttpAccepted, Session, with_setting
-from mesh.http.h1 import END, Rejected, RequestEvent, ServerConnection, Trailers
+from mesh.http.events import END, Rejected, RequestEvent
+from mesh.http.h1 import ServerConnection
 from mesh.http.head import TUNNEL, RequestHead
 from mesh.http.path_policy import PathPolicy
+from mesh.http.trailers import Trailers
 from mesh.proxy.http_exchange import HALF_CLOSE_S, Exchange
 from mesh.proxy.interfaces import Caller
 from mesh.proxy.relay import Relay

@@ -6,9 +6,11 @@ from agent.dataplane.downstream.http1_session import HEAD_TIMEOUT_S, TIMED_OUT, 
 from agent.dataplane.downstream.http2_session import Http2Session, ServerStream
 from agent.dataplane.downstream.http_accepted import HttpAccepted, with_setting
 from agent.dataplane.io.connection import NEVER
-from mesh.http.h1 import END, Rejected, RequestEvent, ServerConnection, Trailers
+from mesh.http.events import END, Rejected, RequestEvent
+from mesh.http.h1 import ServerConnection
 from mesh.http.head import RequestHead
 from mesh.http.path_policy import PathPolicy
+from mesh.http.trailers import Trailers
 from mesh.http.writers import ResponseWriter
 from mesh.http2.frames import CANCEL, REFUSED_STREAM
 from mesh.http2.streams import NOT_RESET, Delivery, Stream

@@ -8,9 +8,11 @@ from agent.dataplane.io.memory_socket import Socket
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed
 from agent.dataplane.upstream.endpoint import Endpoint
+from mesh.http.events import END, Rejected, ResponseEvent
 from mesh.http.fields import Headers
-from mesh.http.h1 import END, ClientConnection, Rejected, ResponseEvent, Trailers
+from mesh.http.h1 import ClientConnection
 from mesh.http.head import ResponseHead
+from mesh.http.trailers import Trailers
 from mesh.proxy.connection_auth import continues_handshake
 from mesh.proxy.endpoint_pool import PooledConnection
 from mesh.proxy.http_exchange import Exchange

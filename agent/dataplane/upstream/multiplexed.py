@@ -14,7 +14,8 @@ from agent.dataplane.upstream.channel import HttpChannel, deliver_response
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.http2_channel import ClientStream, Http2Channel, StreamOwner
 from agent.dataplane.upstream.http2_pool import CONNECTIONS_TO_SPREAD, STREAMS_EACH
-from mesh.http.h1 import END, ClientConnection
+from mesh.http.events import END
+from mesh.http.h1 import ClientConnection
 from mesh.http.writers import RequestWriter
 from mesh.http2.frames import REFUSED_STREAM
 from mesh.http2.multiplexer import STREAMS_MAX

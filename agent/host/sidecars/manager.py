@@ -123,12 +123,12 @@ class SidecarManager:
         tracing: Tracing,
         key_sets: KeySets,
         expose_checks: ExposeChecks,
-        intention_default: IntentionDefault | None = None,
+        intention_default: IntentionDefault,
         isolation: Isolation,
         usage: ServiceUsage | None = None,
         scoped: bool = True,
         credentials: Credentials | None = None,
-        external: ExternalProxies | None = None,
+        external: ExternalProxies,
         rule_index: RuleIndex,
         wait_for_callers: Callable[[], Awaitable[object]],
         addresses_file: Path | None,
@@ -209,18 +209,16 @@ class SidecarManager:
             self._stored.contact.changes.add(self._contact_changed),
             self._records.changes.add(self._records_changed),
             self._key_sets.subscribe(lambda source: self._mark_changed(self._renderer.verifying_with(source))),
+            self._intention_default.subscribe(self._default_changed),
+            self._external.owners.subscribe(lambda one: self._usage_changed((one.service_id,))),
         ]
-        if self._intention_default is not None:
-            unsubscribes.append(self._intention_default.subscribe(self._default_changed))
-            self._default_changed()
+        self._default_changed()
         if self._credentials is not None:
             unsubscribes.append(
                 self._credentials.subscribe(lambda ids: self._mark_changed(ids & self._sidecars.keys()))
             )
         if self._usage is not None:
             unsubscribes.append(self._usage.subscribe(self._usage_changed))
-        if self._external is not None:
-            unsubscribes.append(self._external.owners.subscribe(lambda one: self._usage_changed((one.service_id,))))
         self._delivery.has_told = False
         self._renderer.forget(self._sidecars)
         for table in (self._sidecars, self._by_application, self._exposing, self._wanted):
@@ -303,7 +301,7 @@ class SidecarManager:
 
     def serves(self, proxy_id: str) -> bool:
         """Return whether its owner serves the sidecar, possibly with the configuration of an earlier agent."""
-        if self._external is not None and self._is_external(proxy_id):
+        if self._is_external(proxy_id):
             return self._served_config(proxy_id) is not None and self._external.status(proxy_id).streams > 0
         if self._delivery.has_told or self._data_plane.fresh:
             return proxy_id in self._delivery.accepted
@@ -380,7 +378,7 @@ class SidecarManager:
         return found
 
     def _is_external(self, proxy_id: str) -> bool:
-        return self._external is not None and self._external.owners.is_external(proxy_id)
+        return self._external.owners.is_external(proxy_id)
 
     def _served_config(self, proxy_id: str) -> SidecarConfig | None:
         """Return the configuration that the sidecar's owner has. Envoy's may be ahead of the last push."""
@@ -405,7 +403,7 @@ class SidecarManager:
             taken = self._delivery.taken
             for key in sorted(bound_keys(accepted) & taken.keys()):
                 yield restate(f"{taken[key]}; the sidecar's other listeners are not affected", taken[key])
-        yield from () if self._external is None else self._external.problems(proxy_id)
+        yield from self._external.problems(proxy_id)
         yield from self._collisions.get(proxy_id, {}).values()
         yield from self._isolation.problems(proxy_id)
         yield from filter(None, (self._certificates.namespace_problem(proxy_id),))
@@ -479,7 +477,7 @@ class SidecarManager:
         self._stale.set()
 
     def _default_changed(self) -> None:
-        allow = self._intention_default is not None and self._intention_default.policy == "allow"
+        allow = self._intention_default.policy == "allow"
         if allow != self._host.default_allow:
             self._host = self._renderer.host = replace(self._host, default_allow=allow)
             self._outdated.update(self._sidecars)  # it also decides which services a transparent sidecar may call
@@ -489,7 +487,7 @@ class SidecarManager:
 
     @property
     def _knows_default(self) -> bool:
-        return self._intention_default is None or self._intention_default.policy is not None
+        return self._intention_default.policy is not None
 
     def _on_query_update(self, query: ReadQuery[object], proxy_ids: Set[str]) -> None:
         if not isinstance(query, ListServiceHealth):

@@ -8,7 +8,7 @@ import trio
 from agent.system.gate import gate_for
 from agent.system.retry_queue import RetryQueue
 from mesh.errors import NoLeader, NotLeader, Unreachable
-from mesh.raft.peer import LeadershipChanged
+from mesh.raft.ready import LeadershipChanged
 
 RETRY_PAUSE_S = 0.05  # until one waiting request probes for all; a new leader ends the wait early
 

@@ -2,7 +2,8 @@
 
 import itertools
 
-from mesh.http.h1 import ClientConnection, Rejected, ServerConnection
+from mesh.http.events import Rejected
+from mesh.http.h1 import ClientConnection, ServerConnection
 from mesh.http.head import RequestHead
 
 HOST = b"Host: a\r\n"

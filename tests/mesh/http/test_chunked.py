@@ -3,7 +3,9 @@
 import pytest
 
 from mesh.http.chunked import EXTENSION_BYTES_MAX
-from mesh.http.h1 import END, Rejected, ServerConnection, Trailers
+from mesh.http.events import END, Rejected
+from mesh.http.h1 import ServerConnection
+from mesh.http.trailers import Trailers
 from tests.mesh.http.h1_messages import CHUNKED, events_of, request, status_of
 
 TRAILERS = (

@@ -5,7 +5,8 @@ import random
 import pytest
 
 from mesh.http import fast_path, receive_request, receive_response, send
-from mesh.http.h1 import ClientConnection, Rejected, ServerConnection
+from mesh.http.events import Rejected
+from mesh.http.h1 import ClientConnection, ServerConnection
 from mesh.http.head import RequestHead
 
 STARTS = (

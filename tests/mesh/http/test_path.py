@@ -7,7 +7,8 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from mesh.errors import ProtocolError
-from mesh.http.h1 import ClientConnection, Rejected, ServerConnection
+from mesh.http.events import Rejected
+from mesh.http.h1 import ClientConnection, ServerConnection
 from mesh.http.path import PathRedirect, normalize_path, normalize_rule
 from mesh.http.path_policy import PathPolicy
 

@@ -2,7 +2,8 @@
 
 import pytest
 
-from mesh.http.h1 import END, Rejected, ServerConnection
+from mesh.http.events import END, Rejected
+from mesh.http.h1 import ServerConnection
 from mesh.http.head import RequestHead
 from mesh.http.receiver import HEAD_BYTES_MAX
 from tests.mesh.http.h1_messages import CHUNKED, events_of, request, status_of

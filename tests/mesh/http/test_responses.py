@@ -2,9 +2,10 @@
 
 import pytest
 
-from mesh.http.h1 import END, Rejected, Trailers
+from mesh.http.events import END, Rejected
 from mesh.http.head import ResponseHead
 from mesh.http.receive_response import INFORMATIONAL_MAX
+from mesh.http.trailers import Trailers
 from tests.mesh.http.h1_messages import client_for, feed
 
 BAD_RESPONSES = [

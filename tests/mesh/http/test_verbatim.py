@@ -4,7 +4,8 @@ import random
 
 import pytest
 
-from mesh.http.h1 import ClientConnection, Rejected, ServerConnection
+from mesh.http.events import Rejected
+from mesh.http.h1 import ClientConnection, ServerConnection
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.http.spelling import respell
 from tests.agent.dataplane.corpus_rows import REFUSED, RESPONSES, get

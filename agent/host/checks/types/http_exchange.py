@@ -4,8 +4,9 @@ import trio
 
 from agent.system.commands import Tail
 from mesh.errors import ProtocolError
-from mesh.http.h1 import ClientConnection, EndOfMessage, Rejected, ResponseHead
-from mesh.http.head import RequestHead
+from mesh.http.events import EndOfMessage, Rejected
+from mesh.http.h1 import ClientConnection
+from mesh.http.head import RequestHead, ResponseHead
 
 READ_BYTES = 65536
 

@@ -25,7 +25,7 @@ from agent.server.backups.schedule import ScheduledBackups
 from agent.server.backups.snapshot_archive import ArchiveMeta, pieces, read_archive
 from agent.server.raft.leadership import Leadership
 from mesh.model.command import KvDelete, KvSet, RestoreChunk, RestoreEnd
-from mesh.raft.peer import LeadershipChanged
+from mesh.raft.ready import LeadershipChanged
 from tests.support.agents.clusters import until, world
 from tests.support.host.blocked_tasks import all_blocked
 
