@@ -212,7 +212,7 @@ class World:
 
 @contextmanager
 def world(folder: Path, *flags: str) -> Iterator[World]:
-    """A world with an agent in dev mode, and the defaults of a new cluster."""
+    """A world with an agent in dev mode."""
     agent = AgentProcess("dev", folder, "-dev", *flags)
     agent.start()
     made = World(agent)

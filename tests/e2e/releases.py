@@ -1,4 +1,4 @@
-"""The parameter of the tests that run a release's agents beside today's."""
+"""The parameters of the tests that open each release's data, or run the previous release's agents beside today's."""
 
 import pytest
 

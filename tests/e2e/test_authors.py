@@ -12,10 +12,12 @@ from click.testing import CliRunner
 
 from agent.cli.main import cli
 from mesh.proxy.istio_metrics.edges import instance_party
+from tests.e2e.releases import each_upgrade
 from tests.e2e.route_samples import ROOT, SETTINGS
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.agents.workloads import Root
 from tests.support.host.loopback import free_ports
+from tests.support.host.needs import needs_history
 from tests.support.peers.external_servers import ExternalCa, ExternalServer
 from tests.support.peers.socket_peers import get
 from tests.support.resources.egress_manifests import manifest, service_entry, tls_rule
@@ -117,7 +119,6 @@ def test_an_applications_label_cannot_lift_an_egress_restriction(root):
         spec = {"workloadSelector": {"labels": labels}, "outboundTrafficPolicy": {"mode": mode}}
         return manifest("Sidecar", name, spec) | {"apiVersion": "networking.istio.io/v1"}
 
-    root.call("PUT", "/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"workload_egress": True}})
     apply(root, sidecar("free", {"tier": "free"}, "ALLOW_ANY"))
     apply(root, sidecar("wiki", {"app": "wiki"}, "REGISTRY_ONLY"))
     root.enroll("wiki", "wiki", Ports=[7200], JoinsRegistration=True)
@@ -181,10 +182,12 @@ def test_auto_sidecars_waives_only_the_permission_for_the_sidecars_name(root):
     wait_until(lambda: not root.call("GET", "/v1/health/connect/cart"))
 
 
-def test_an_upgrade_from_0_8_fails_no_call_and_withdraws_only_the_key_without_a_permission(tmp_path):
+@needs_history
+@each_upgrade
+def test_an_upgrade_fails_no_call_and_gives_the_key_only_to_the_application_with_the_permission(tmp_path, release):
     settings, ca, host = SETTINGS | {"default_intention_policy": "allow"}, ExternalCa(), "bank.example"
     flags = "-server", "-bootstrap-expect=1", "-proxy-workers=1"
-    agent = AgentProcess("server", tmp_path, *flags, settings=settings, checkout=checkout("174bd849"))
+    agent = AgentProcess("server", tmp_path, *flags, settings=settings, checkout=checkout(release))
     root, (to_bank, to_api, of_blog), statuses, is_done = Root(agent, ROOT), free_ports(3), [], threading.Event()
 
     def enroll_all():
@@ -218,7 +221,7 @@ def test_an_upgrade_from_0_8_fails_no_call_and_withdraws_only_the_key_without_a_
         register(application(root, "api"), "api", api.port, Tags=["v1"])
         register(application(root, "pay", "/ns/default/secret/bank"), "pay", 7501, Meta={"team": "pay"})
         register(application(root, "blog"), "blog", 7502, Meta={"team": "pay"})
-        wait_until(lambda: {*map(status_at, (to_bank, to_api, of_blog))} == {200}, why=agent.log.read_text)
+        wait_until(lambda: [*map(status_at, (to_bank, to_api, of_blog))] == [200, 200, 503], why=agent.log.read_text)
 
         (caller := threading.Thread(target=keep_calling)).start()
         stack.callback(caller.join)
@@ -228,8 +231,9 @@ def test_an_upgrade_from_0_8_fails_no_call_and_withdraws_only_the_key_without_a_
         agent.start()
         wait_until(lambda: agent.get(f"/v1/acl/token/self?token={ROOT}"), why=agent.log.read_text)
         enroll_all()
-        wait_until(lambda: status_at(of_blog) == 503, why=agent.log.read_text)
+        wait_until(lambda: "grant that to the application's token" in problems(root, "blog"), why=agent.log.read_text)
+        root.call("GET", "/v1/mesh/propagation")
         count = len(statuses)
         wait_until(lambda: len(statuses) > count + 100)
-        assert "grant that to the application's token" in problems(root, "blog")
+        assert status_at(of_blog) == 503
         assert set(statuses) == {200}

@@ -1,4 +1,4 @@
-"""`mesh check` chooses its findings by the causes that real agents send, and by the text of those that send none."""
+"""`mesh check` chooses its findings by the causes that real agents send, also those of the previous release."""
 
 import base64
 import json
@@ -14,11 +14,11 @@ from agent.interfaces.analysis.checks.connection import check_connection
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.agents.rewording import REWORDED, Recording, check_verdicts
 from tests.support.credentials.scripted_provider import scripted_provider
-from tests.tools.record_release import checkout
+from tests.tools.record_release import RELEASES, checkout
 
 pytestmark = pytest.mark.extended
 
-WITHOUT_CAUSES = "2151a103"  # 0.4.0
+PREVIOUS = RELEASES[-1]
 GATEWAY_PORT, TAKEN_PORT, TAKEN_GATEWAY_PORT, WAN_PORT = 8443, 9191, 8444, 8302
 
 
@@ -45,8 +45,8 @@ def _listens(agent):
         return sock.connect_ex((agent.address, agent.http)) == 0
 
 
-def wait_for(agent, *wanted, rewords=True):
-    """Wait for a finding with each name, result and part of a fix. With `rewords`, none may depend on a message."""
+def wait_for(agent, *wanted):
+    """Wait for a finding with each name, result and part of a fix. None may depend on a message."""
     recording, found = Recording(), []
 
     def has_all():
@@ -55,7 +55,7 @@ def wait_for(agent, *wanted, rewords=True):
         return all(any(one[1:3] == (name, result) and fix in one[3] for one in found) for name, result, fix in wanted)
 
     wait_until(has_all, why=lambda: "\n".join(map(str, found)))
-    return recording.verdicts(agent.url) if rewords else found
+    return recording.verdicts(agent.url)
 
 
 def add_gateway(agent, port, **listener):
@@ -69,7 +69,7 @@ def add_gateway(agent, port, **listener):
     agent.put("/v1/agent/service/register", {"Name": "edge", "Kind": "api-gateway", "Proxy": {"Config": bind}})
 
 
-@pytest.mark.parametrize("commit", ["", WITHOUT_CAUSES])
+@pytest.mark.parametrize("commit", ["", PREVIOUS])
 def test_each_problem_of_a_proxy_has_its_result_and_fix(start, commit):
     agent = start("s1", "-dev", commit=commit)
     agent.wait_ready()
@@ -90,19 +90,18 @@ def test_each_problem_of_a_proxy_has_its_result_and_fix(start, commit):
             ("edge", "failure", "stop the program that uses the port"),
             ("far-sidecar-proxy", "warning", "mesh explain -from SERVICE -to db"),
             ("own-sidecar-proxy", "warning", "mesh connect envoy -proxy-id own-sidecar-proxy"),
-            rewords=not commit,
         )
 
 
-def _join_fails_with(agent, fix, *, rewords):
+def _join_fails_with(agent, fix):
     """Run only the check of the connection, because `mesh check` would wait for the servers."""
     own = msgspec.json.decode(agent.get("/v1/agent/self"), type=AgentSelf)
-    if rewords and own.stats["join"]["last_error"]:
+    if own.stats["join"]["last_error"]:
         own.stats["join"]["last_error"] = REWORDED
     return any(one.name == "join" and fix in one.fix for one in check_connection(own, (), None))
 
 
-@pytest.mark.parametrize(("server_commit", "client_commit"), [("", ""), (WITHOUT_CAUSES, ""), ("", WITHOUT_CAUSES)])
+@pytest.mark.parametrize(("server_commit", "client_commit"), [("", ""), (PREVIOUS, ""), ("", PREVIOUS)])
 def test_each_failed_join_has_its_fix(start, server_commit, client_commit):
     server = start("s1", "-dev", commit=server_commit)
     cases = {
@@ -112,7 +111,7 @@ def test_each_failed_join_has_its_fix(start, server_commit, client_commit):
     }
     for number, (fix, flags) in enumerate(list(cases.items())[: 1 if server_commit or client_commit else None]):
         client = start(f"c{number}", *flags, commit=client_commit)
-        wait_until(partial(_join_fails_with, client, fix, rewords=not client_commit), why=client.log.read_text)
+        wait_until(partial(_join_fails_with, client, fix), why=client.log.read_text)
 
 
 @pytest.mark.parametrize("has_sidecars", [False, True])

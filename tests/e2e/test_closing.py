@@ -1,4 +1,4 @@
-"""A cluster of a released version is upgraded and closed while its services call each other and clients write."""
+"""A cluster of the previous release is upgraded and hardened while its services call each other and clients write."""
 
 import json
 import os
@@ -8,13 +8,12 @@ from pathlib import Path
 
 import pytest
 
-from mesh.model.formats import knows
 from tests.e2e.releases import each_upgrade
 from tests.support.agents.meshed_cluster import TO_API, meshed
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import Load, back_off
-from tests.tools.record_release import FORMAT_LEVELS, ROOT, checkout
+from tests.tools.record_release import ROOT, checkout
 
 pytestmark = [pytest.mark.extended, needs_history]
 
@@ -81,7 +80,6 @@ def speaking(agent: AgentProcess) -> dict[str, str]:
 def test_a_running_cluster_is_hardened_and_no_request_fails(release: str, tmp_path: Path):
     settings = {"leave_on_terminate": False, "autopilot": {"server_stabilization_time": "1s"}}
     old = checkout(release)
-    has_certificates = knows(FORMAT_LEVELS[release], "AgentTlsSet")
     with meshed(tmp_path, servers=3, clients=CLIENTS, settings=settings, checkout=old) as world:
         cluster, (web, *rest, other) = world.cluster, world.cluster.clients
         session = json.loads(web.put("/v1/session/create", {"Checks": [], "TTL": "1h"}))["ID"]
@@ -93,16 +91,10 @@ def test_a_running_cluster_is_hardened_and_no_request_fails(release: str, tmp_pa
                 if number == 1:  # not before the last server is new does anything stand in the way back
                     upgrade(server, to=old)
                     upgrade(server)
-                if number < 3 and not has_certificates:
-                    status, said = server.request("PUT", "/v1/operator/tls", b'{"Required": true}')
-                    assert status != 200, said
             for client in (web, *rest):
                 upgrade(client)
             status, said = web.request("PUT", "/v1/operator/tls", b'{"Required": true}')
-            if has_certificates:
-                assert status == 200, said
-            else:
-                assert (status, other.name in said.decode()) == (500, True), said  # who would be shut out
+            assert status == 200, said
             writer.use(web)
             upgrade(other)
             writer.use(other)

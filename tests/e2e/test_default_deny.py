@@ -1,8 +1,7 @@
-"""Default deny belongs to the cluster: real agents that inherit it, override it, or run a released version."""
+"""Default deny belongs to the cluster: real agents that inherit it or override it."""
 
 import json
 from contextlib import closing
-from pathlib import Path
 
 import httpx
 import pytest
@@ -10,13 +9,10 @@ from click.testing import CliRunner
 
 from agent.cli.main import cli
 from tests.support.agents.meshed_cluster import API_SIDECAR_PORT, APP_PORT, TO_API, WEB_SIDECAR_PORT, Meshed
-from tests.support.agents.processes import AgentProcess, Cluster, cluster_of, wait_until
-from tests.support.host.needs import needs_history
-from tests.tools.record_release import checkout
+from tests.support.agents.processes import AgentProcess, cluster_of, wait_until
 
 pytestmark = pytest.mark.extended
 
-ROOT = Path(__file__).parents[2]
 DENY, ALLOW = '-hcl=default_intention_policy = "deny"', '-hcl=default_intention_policy = "allow"'
 PAIR = "source=web&destination=api"
 
@@ -76,19 +72,3 @@ def test_a_host_without_a_setting_inherits_the_deny_of_the_servers(tmp_path, pro
             client.put("/v1/acl/mode", {"Mode": "deny"})
             wait_until(lambda: header(client) == "deny")
             assert mesh.ask()[0] == 200  # enforcing ACLs cuts no traffic
-
-
-@needs_history
-def test_a_client_inherits_the_deny_as_soon_as_the_servers_are_upgraded(tmp_path):
-    released = checkout("d954ec0b")  # the last release that stores no policy
-    server = AgentProcess("s1", tmp_path, "-server", "-bootstrap-expect=1", DENY, checkout=released)
-    client = AgentProcess("c1", tmp_path, f"-retry-join={server.gossip_address}", "-retry-interval=1s")
-    with closing(Cluster([server], [client])) as cluster:
-        for agent in cluster.agents:
-            agent.start()
-        cluster.wait_ready()
-        assert (allows(server), allows(client)) == (False, True)
-        server.kill()
-        server.run_from(ROOT)
-        server.start(f"-retry-join={client.gossip_address}")
-        wait_until(lambda: allows(client) is False, why=client.log.read_text)

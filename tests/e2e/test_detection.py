@@ -1,8 +1,6 @@
-"""The protocol `auto` on real sidecars, in a cluster that began without it."""
+"""The protocol `auto` on real sidecars, in a cluster that began with `tcp`."""
 
 import json
-import subprocess
-import sys
 
 import pytest
 
@@ -18,13 +16,9 @@ BY_PATH = {"Name": "web", "Permissions": [{"Action": "allow", "HTTP": {"PathPref
 
 
 @run_on(WORKERS)
-@pytest.mark.opposite_setting("protocol", reason="the hint is to turn detection on")
-def test_following_the_hint_of_check_keeps_http_and_grpc_working(tmp_path, proxies):
+@pytest.mark.opposite_setting("protocol", reason="the test turns detection on")
+def test_turning_detection_on_keeps_http_and_grpc_working(tmp_path, proxies):
     with world(tmp_path, "-proxy-workers=1") as mesh:
-
-        def check() -> str:
-            command = [sys.executable, "-m", "agent", "check", "-http-addr", mesh.agent.url]
-            return subprocess.run(command, capture_output=True, text=True).stdout
 
         def call() -> bool:
             with mesh.client("stock") as client:
@@ -40,10 +34,9 @@ def test_following_the_hint_of_check_keeps_http_and_grpc_working(tmp_path, proxi
         mesh.call_from("web", "plain", "stock")
         mesh.start_proxies(proxies)
         mesh.wait(lambda: mesh.ask(of="plain").app and protocols())
-        assert "hint: services: protocols: calls to plain are relayed as TCP" in check()
+        assert protocols() == {"tcp"}
 
         mesh.agent.put("/v1/config", AUTO)
         mesh.agent.put("/v1/config", {"Kind": "service-intentions", "Name": "stock", "Sources": [BY_PATH]})
         mesh.wait(lambda: mesh.ask(of="plain").app and "http" in protocols())
         mesh.wait(call)
-        assert "hint: services: protocols" not in check()

@@ -38,8 +38,6 @@ from tests.support.crashes.logs import log_file
 from tests.support.host import namespaces
 from tests.support.host.loopback import free_ports, loopback_address
 from tests.support.peers.socket_peers import Application, Load, Peer, get
-from tests.support.sidecars.both_settings import in_both_settings
-from tests.support.sidecars.cluster_defaults import opposite_setting
 
 # Workers that outlive their agent are the point here: their process objects are dropped while they run.
 pytestmark = [pytest.mark.extended, pytest.mark.filterwarnings("ignore::ResourceWarning")]
@@ -571,9 +569,9 @@ async def test_a_stopping_agent_leaves_two_workers_and_the_next_keeps_those_that
 async def test_a_shrinking_group_spreads_its_connections_when_its_agent_dies(host, nursery, monkeypatch):
     async with trio.open_nursery() as agent:
         supervisor = await host.scale(agent, 2)
-        with opposite_setting("scale_workers"):  # so that all workers start
-            await supervisor.configure(host.config())
-        await host.all_ready(supervisor)
+        with monkeypatch.context() as patch:
+            patch.setattr(scaling, "SILENT_S", 0.0)  # so that all workers start
+            await host.all_ready(supervisor)
         monkeypatch.setattr(scaling, "QUIET_S", 0.0)
         monkeypatch.setattr(scaling, "UNUSED_S", 1000.0)
         await supervisor.configure(host.scaling_config())
@@ -581,16 +579,15 @@ async def test_a_shrinking_group_spreads_its_connections_when_its_agent_dies(hos
             while await _all_accept(host, supervisor):
                 pass
         agent.cancel_scope.cancel()
-    monkeypatch.setattr(SocketTable, "steer", lambda *_, **__: None)  # as in 0.5.0
+    monkeypatch.setattr(SocketTable, "steer", lambda *_, **__: None)  # so that the next agent cannot repair the group
     supervisor = await host.supervise(nursery)
     await host.all_ready(supervisor)
     assert await _all_accept(host, supervisor)
 
 
 @pytest.mark.usefixtures("patient_scaling")
-@in_both_settings("scale_workers")
-async def test_all_workers_run_with_a_configured_number_or_without_the_setting(host, nursery, is_default):
-    supervisor = await host.supervise(nursery, 3, scales=not is_default)  # the new cluster's agent has a number
+async def test_all_workers_run_with_a_configured_number(host, nursery):
+    supervisor = await host.supervise(nursery, 3, scales=False)
     await supervisor.configure(host.scaling_config())
     pids = await host.all_ready(supervisor, 3)
     assert len({Path(f"/proc/{pid}/cmdline").read_bytes() for pid in pids}) == 1  # forked from one process

@@ -1,6 +1,5 @@
-"""A host is upgraded from a released version while its services are called: other workers take over, nobody notices."""
+"""A host is upgraded from the previous release while its services are called, and other workers take over."""
 
-import contextlib
 import socket
 
 from msgspec.structs import replace
@@ -13,11 +12,11 @@ from tests.support.agents.processes import wait_until
 from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer
 from tests.support.sidecars.mesh_pair import Pair
-from tests.tools.record_release import RELEASES, ROOT, checkout, run_in_release
+from tests.tools.record_release import ROOT, checkout, run_in_release
 
 pytestmark = needs_history
 
-LARGE = 100 * 1024  # a head that only a setting lets through, which the first release does not know
+LARGE = 100 * 1024  # a head that only a setting lets through
 
 
 def echoes(stream):
@@ -28,24 +27,7 @@ def echoes(stream):
 def has_other_workers(release):
     """Right after a release, the workers' code is still the same, and the agent keeps them."""
     script = "from agent.system.worker_code import worker_code; print(worker_code(), end='')"
-    return release != RELEASES[-1] or run_in_release(release, script).decode() != worker_code()
-
-
-def carried_stream(address):
-    """One that arrives: the first release closes those that come before it knows where to."""
-    found = []
-
-    def arrives():
-        stream = Peer(socket.create_connection((address, TO_ECHO), TIMEOUT_S))
-        with contextlib.suppress(AssertionError, OSError):
-            if echoes(stream):
-                found.append(stream)
-                return True
-        stream.close()
-        return False
-
-    wait_until(arrives)
-    return found[0]
+    return run_in_release(release, script).decode() != worker_code()
 
 
 def ask_at_length(address, port):
@@ -59,12 +41,13 @@ def ask_at_length(address, port):
 
 
 @each_upgrade
-def test_workers_of_a_released_version_are_replaced_and_no_connection_is_lost(release, tmp_path):
+def test_workers_of_the_previous_release_are_replaced_and_no_connection_is_lost(release, tmp_path):
     settings, new_count = {"leave_on_terminate": False}, 2 if has_other_workers(release) else 0
     with meshed(tmp_path, servers=1, settings=settings, checkout=checkout(release)) as world:
         allowed = {"max_request_headers_kb": 2 * LARGE // 1024}
         world.web.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": allowed})
-        stream = carried_stream(world.web.address)
+        world.web.wait_for_proxies()
+        stream = Peer(socket.create_connection((world.web.address, TO_ECHO), TIMEOUT_S))
         with Load(world.web.address, TO_API, backs_off=True) as load:
             load.wait(50)
             for agent in world.cluster.clients:
@@ -86,7 +69,7 @@ def test_workers_of_a_released_version_are_replaced_and_no_connection_is_lost(re
 
 
 @each_upgrade
-def test_a_worker_of_a_released_version_serves_what_it_knows_of_a_configuration(release, tmp_path):
+def test_a_worker_of_the_previous_release_serves_what_it_knows_of_a_configuration(release, tmp_path):
     pair = Pair(tmp_path, checkout=checkout(release))
     try:
         hops = pair.hops(target={"http2": "upgrade"})

@@ -12,9 +12,7 @@ from agent.common.parsing.strict_json import DOCUMENT_VALUES_MAX
 from agent.interfaces.api.middleware.early_denial import NAMED_BODY_BYTES_MAX
 from mesh.model.prepared_query import VARIABLES_MAX
 from tests.support.agents.processes import AgentProcess, wait_until
-from tests.support.host.needs import needs_history
 from tests.support.state.declared_routes import PERMISSIONS, ROUTES
-from tests.tools.record_release import checkout
 
 pytestmark = pytest.mark.extended
 
@@ -182,25 +180,3 @@ def test_a_binding_rule_cannot_have_a_costly_selector(agent):
     status, text = send(agent, "PUT", "/v1/acl/binding-rule", rule)
     assert PATTERNS in text
     assert status == 500
-
-
-@needs_history
-def test_limits_hold_for_requests_through_a_released_client(tmp_path):
-    server = AgentProcess("server", tmp_path, "-server", "-bootstrap-expect=1")
-    joins = f"-retry-join={server.gossip_address}", "-retry-interval=1s"
-    client = AgentProcess("client", tmp_path, *joins, checkout=checkout("d954ec0b"))
-    trees = [{"KV": {"Verb": "get-tree", "Key": "ready/"}}] * 127
-    try:
-        server.start()
-        client.start()
-        client.wait_ready()
-        for operations in (trees, [{"KV": {"Verb": "set", "Key": "a"}}, *trees]):
-            status, text = send(client, "PUT", "/v1/txn", operations, token="")
-            assert (status, text.endswith('cover "ready/" (127 > 4)')) == (500, True), text
-        assert server.request("GET", "/v1/kv/a")[0] == 404
-        assert client.request("PUT", "/v1/event/fire/x?node=" + quote(r"\pL{50}|server"))[0] == 200
-        wait_until(lambda: PATTERNS in server.log.read_text(), why=server.log.read_text)
-    finally:
-        for agent in (client, server):
-            agent.kill()
-            agent.kill_workers()

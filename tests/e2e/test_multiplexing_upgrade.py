@@ -1,4 +1,4 @@
-"""Concurrent calls between this sidecar and those of releases that lack multiplexing or the status of TCP relays."""
+"""Concurrent calls between this sidecar and one of the previous release."""
 
 import contextlib
 from pathlib import Path
@@ -18,7 +18,7 @@ pytestmark = [pytest.mark.extended, needs_history]
 
 @each_upgrade
 @pytest.mark.parametrize("protocol", ["http", "tcp"])
-def test_concurrent_requests_pass_to_and_from_an_older_sidecar(tmp_path: Path, release: str, protocol: str) -> None:
+def test_concurrent_requests_pass_to_and_from_the_previous_release(tmp_path: Path, release: str, protocol: str) -> None:
     (tmp_path / "old").mkdir()
     with (
         contextlib.closing(Pair(tmp_path)) as pair,

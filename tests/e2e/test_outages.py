@@ -3,8 +3,6 @@
 import json
 import shutil
 import socket
-from contextlib import closing
-from pathlib import Path
 
 import pytest
 
@@ -13,7 +11,6 @@ from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.gateways.gateway_agent import GatewayMesh, listens
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.socket_peers import TIMEOUT_S, Load, Peer
-from tests.tools.record_release import checkout
 
 pytestmark = pytest.mark.extended
 
@@ -90,42 +87,6 @@ def test_hosts_serve_their_last_rules_after_a_reboot_or_a_workers_death_without_
     wait_until(web.writes)
     web.intend("web", "api", "allow")
     world.wait_instances(web.name, callee.name)
-
-
-def test_an_upgrade_from_0_6_without_a_server_keeps_the_proxies_even_after_a_reboot(world):
-    (server,), clients = world.cluster.servers, world.cluster.clients
-    for agent in clients:
-        agent.stop()
-        agent.kill_workers()
-        agent.run_from(checkout("fd6d0e17"))
-        agent.start()
-    world.wait_instances(*(agent.name for agent in clients))
-    wait_until(lambda: all(agent.worker_pids() and agent.writes() for agent in clients))
-    clients[1].wait_for_proxies()
-    wait_until(lambda: json.loads(world.web.get("/v1/health/connect/echo?passing")))
-    world.web.intend("web", "api", "deny")  # which the records from before the rollback lack
-    world.web.wait_for_proxies()
-    server.kill()
-    with closing(connect(world)) as stream:
-        assert echoes(stream)
-        for agent in clients:
-            agent.stop()
-            agent.run_from(Path(__file__).parents[2])
-            agent.start()
-        wait_until(lambda: all("will be replaced" in agent.log.read_text() for agent in clients))
-        assert "an earlier release has run" in world.web.log.read_text()
-        assert echoes(stream)
-    for agent in clients:
-        power_off(agent)
-        agent.start()
-    wait_until(lambda: all("from their stored configuration" in agent.log.read_text() for agent in clients))
-    wait_until(lambda: listens(clients[1].address, ECHO_SIDECAR_PORT), why=clients[1].log.read_text)
-    wait_until(lambda: {world.ask()[0] for _ in range(10)} == {403}, why=world.web.log.read_text)
-    with closing(connect(world)) as stream:
-        assert echoes(stream)
-    server.start()
-    wait_until((world.web.data_dir / "service-records").exists)
-    wait_until(lambda: not list(world.web.data_dir.glob("proxy-configs/*")))
 
 
 def test_a_copy_of_a_host_starts_only_once_the_original_is_gone(world, tmp_path):

@@ -13,13 +13,11 @@ from tests.support.agents.proxies import WORKERS
 from tests.support.agents.proxy_fixtures import ALL_SIDES, run_on
 from tests.support.credentials.issuers import ISSUER, token
 from tests.support.host.deadlines import DEADLINE_S
-from tests.support.host.needs import needs_history
 from tests.support.resources.security_resources import DENY_ADMIN, JWT_RULES, manifest, selector
-from tests.tools.record_release import checkout
 
 pytestmark = [
     pytest.mark.extended,
-    pytest.mark.opposite_setting("protocol", reason="a policy implies HTTP for a service without a protocol"),
+    pytest.mark.opposite_setting("protocol", reason="a policy implies HTTP under a mesh-wide tcp"),
 ]
 
 API = selector(app="api")
@@ -212,24 +210,3 @@ def test_reports_show_only_what_the_token_may_read(tmp_path):
             assert shown in less
     finally:
         agent.stop()
-
-
-@needs_history
-@pytest.mark.parametrize(("release", "effect"), [("0fa52ef", "ignores it"), ("d954ec0b", "may not enforce it")])
-@run_on(WORKERS)
-def test_an_older_agent_that_runs_a_selected_service_is_named(mesh, tmp_path, release, effect):
-    flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
-    older = AgentProcess(f"n{release}", tmp_path, *flags, checkout=checkout(release))
-    text = manifest("AuthorizationPolicy", selector(app=f"s{release}"))
-    older.start()
-    try:
-        older.wait_ready()
-        older.register(f"s{release}", 8080, sidecar_port=21000)
-        wait_until(lambda: b"sidecar-proxy" in mesh.agent.get(f"/v1/health/connect/s{release}"))
-        outputs = (mesh.mesh("apply", "-f", "-", stdin=text), mesh.mesh("get"), mesh.mesh("check", status=1))
-        assert [f"the older agent on n{release} (s{release}) {effect}" in one for one in outputs] == [True] * 3
-        assert "in effect" not in outputs[1]
-    finally:
-        older.stop()
-        older.kill_workers()
-    mesh.mesh("delete", "-f", "-", stdin=text)

@@ -1,4 +1,4 @@
-"""Servers of a released version and of this one in one cluster, upgraded one by one."""
+"""Servers of the previous release and of this one in one cluster, upgraded one by one."""
 
 import json
 import shutil

@@ -47,7 +47,6 @@ class World:
             "encrypt": "pUqJrVyVRj5jsiYEkM/tFQ==",
             "bootstrap": True,
             "bootstrap_secure": True,
-            "connect": {"initial_protocol": "auto"},
         }
         self.server = Root(self._start(stack, folder, "server", self.server_host, settings, "-server"), MANAGEMENT)
         wait_until((folder / "server" / "host-token").exists, why=self.server.agent.log.read_text)
@@ -284,17 +283,13 @@ def test_another_version_gets_the_held_calls_unless_their_route_names_the_old_on
             assert response.result()[0] == (503 if subset else 200)
 
 
-@pytest.mark.parametrize("is_kept", [True, False])
-def test_maintenance_outlives_the_replacement_of_a_container_if_the_cluster_keeps_it(world, request, is_kept):
-    defaults = {"Kind": "proxy-defaults", "Name": "global", "Config": {"keep_container_maintenance": is_kept}}
-    world.server.call("PUT", "/v1/config", defaults)
-    request.addfinalizer(partial(world.server.call, "DELETE", "/v1/config/proxy-defaults/global"))
+def test_maintenance_outlives_the_replacement_of_a_container(world):
     with world.api(0, Name="api"):
         world.client.call("PUT", "/v1/agent/service/maintenance/api0?enable=true&reason=repair")
     with world.api(0, Name="another"), world.api(1, Name="api"):
         checks = world.client.call("GET", "/v1/agent/checks")
         world.client.call("PUT", "/v1/agent/service/maintenance/api1?enable=false")
-    assert [check["ServiceID"] for check in checks.values() if check["Notes"] == "repair"] == ["api1"] * is_kept
+    assert [check["ServiceID"] for check in checks.values() if check["Notes"] == "repair"] == ["api1"]
 
 
 def test_a_sidecar_that_awaits_a_successor_keeps_no_change_from_being_in_effect(world):
@@ -772,13 +767,12 @@ def test_a_registration_waits_for_its_random_port_while_other_units_start(world)
         assert root.call("GET", "/v1/agent/service/kiln-sidecar-proxy")["Meta"]["consul-discovered"] == "7010"
 
 
-def test_an_open_port_is_captured_after_opting_in_and_outdated_rules_cause_no_plaintext_call(world):
+def test_an_open_port_is_captured_and_outdated_rules_cause_no_plaintext_call(world):
     root, address = world.server, (world.server_host.address, 7008)
     rule = "add table ip old; add chain ip old out { type nat hook output priority -102; };"
     rule += "add rule ip old out tcp dport 7008 meta mark 0 redirect to :15001"
 
-    def captured(**config):
-        root.call("PUT", "/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": config})
+    def captured():
         root.call("GET", "/v1/mesh/propagation")
         return list(map(tuple, world.client.workloads()["shop-web-1"]["Captured"]))
 
@@ -791,17 +785,17 @@ def test_an_open_port_is_captured_after_opting_in_and_outdated_rules_cause_no_pl
     with ExitStack() as stack:
         with world.server_host.entered():
             stack.callback(Application("0.0.0.0", 7008, name="desk").stop)
-        stack.callback(root.call, "DELETE", "/v1/config/proxy-defaults/global")
-        stack.callback(root.remove, "desk")
         root.enroll("desk", "desk", Ports=[7008], PortAccess="open")
-        assert captured(capture_open_ports=False) == []
-        assert captured(capture_open_ports=True) == [address]
-        assert is_closed()
-        root.allow("web", "desk")
-        root.call("GET", "/v1/mesh/propagation")
-        with world.web.connect(*address) as sock:
-            assert get(*address, peer=Peer(sock)) == (200, b"desk")
-        assert captured(capture_open_ports=False) == []
+        try:
+            wait_until(lambda: captured() == [address])
+            assert is_closed()
+            root.allow("web", "desk")
+            root.call("GET", "/v1/mesh/propagation")
+            with world.web.connect(*address) as sock:
+                assert get(*address, peer=Peer(sock)) == (200, b"desk")
+        finally:
+            root.remove("desk")
+        wait_until(lambda: captured() == [])
         assert is_closed()
         folder = world.client.agent.log.parent
         wait_until(lambda: any("or has left the mesh" in log.read_text() for log in folder.rglob("*.log")))
@@ -815,7 +809,7 @@ def test_an_open_port_is_captured_after_opting_in_and_outdated_rules_cause_no_pl
         root.call("DELETE", "/v1/connect/intentions/exact?source=web&destination=desk")
 
 
-def test_a_stale_registration_stops_no_calls_to_a_unit_from_an_earlier_release(world):
+def test_a_stale_registration_stops_no_calls_to_a_unit_that_the_previous_release_enrolls(world):
     root, body = world.server, {"ID": "stale", "Name": "kiosk", "Port": 7009, "Check": {"TTL": "1h"}}
     root.call("PUT", "/v1/agent/service/register", body)
     status = root.enroll("kiosk", "kiosk", Ports=[7009])
