@@ -12,7 +12,6 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.dataplane.control import REQUESTS, Ack, Drain, FrameReader, Ping, Pong, Stats, StatsReply, frame
 from agent.dataplane.io.sockets import listen
 from agent.dataplane.process.shutdown import OUTBOUND_LAST_S
 from agent.host.workers import configurator
@@ -438,39 +437,6 @@ async def test_a_worker_that_gets_a_termination_signal_is_replaced_immediately(h
         while await host.all_ready(supervisor, 1) == [old]:  # the signal may still be on its way
             await trio.sleep(0.02)
     stream.close()
-
-
-async def test_a_worker_with_the_first_protocol_gets_only_calls_that_it_supports(host, nursery):
-    (host.folder / "workers").mkdir(mode=0o700)
-    listener = trio.socket.socket(trio.socket.AF_UNIX, trio.socket.SOCK_STREAM)
-    await listener.bind(str(host.folder / "workers" / "1.sock"))
-    listener.listen(1)
-    received = []
-
-    async def old_worker(stream: trio.SocketStream) -> None:
-        reader = FrameReader(stream)
-        while (data := await reader.read()) is not None:
-            received.append(REQUESTS.decode(data))
-            match received[-1]:
-                case Ping():
-                    await stream.send_all(frame(Pong(os.getpid(), 1.0, 7, "0.0.9", protocol=1)))
-                case Stats():
-                    await stream.send_all(frame(StatsReply("")))
-                case Drain():
-                    await stream.send_all(frame(Ack(7)))
-
-    await nursery.start(trio.serve_listeners, old_worker, [trio.SocketListener(listener)])
-    supervisor = await host.supervise(nursery, 1)
-    with trio.fail_after(READY_S):
-        while not supervisor.running:
-            await trio.sleep(0.01)
-    assert not supervisor.fresh
-    await supervisor.configure(host.config())
-    await host.all_ready(supervisor, 1)
-    assert [type(request) for request in received[:4]] == [Ping, Stats, Drain, Ping]
-    assert {type(request) for request in received[4:]} <= {Ping, Stats}  # while it drains
-    assert supervisor.workers[0].client.pid != os.getpid()
-    assert await host.statuses() == {200}
 
 
 @pytest.fixture

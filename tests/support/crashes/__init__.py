@@ -15,11 +15,9 @@ import msgspec
 
 SHOWN_MAX = 10
 
-# A crash of an earlier release fails a test too, because today's code may have caused it. Only these faults of their
+# A crash of the previous release fails a test too, because today's code may have caused it. Only these faults of its
 # own are excused. Each has the release's commit, which is in its image's tag and its sources' path, and the error.
-RELEASED_FAULTS = (
-    ("174bd849", "ValueError: file descriptor cannot be a negative integer"),  # the CNI process, as pods are removed
-)
+RELEASED_FAULTS: tuple[tuple[str, str], ...] = ()
 
 
 class Crash(msgspec.Struct, frozen=True, kw_only=True):

@@ -170,8 +170,9 @@ def test_a_log_is_read_once_and_again_after_its_rotation(tmp_path):
     assert len(log.read()) == 1
 
 
-@pytest.mark.parametrize(("commit", "error"), crashes.RELEASED_FAULTS, ids=lambda _: "")
-def test_a_releases_known_fault_is_excused_only_in_that_release(tmp_path, commit, error):
+def test_a_releases_known_fault_is_excused_only_in_that_release(tmp_path, monkeypatch):
+    commit, error = "0123abcd", "ValueError: a known fault"
+    monkeypatch.setattr(crashes, "RELEASED_FAULTS", ((commit, error),))
     for name, last_line in ((commit, error), (f"{commit}-other", "KeyError: 1"), ("current", error)):
         (tmp_path / name).write_text(f"Traceback (most recent call last):\n{last_line}\n")
     crashes.gather(LogFile(tmp_path / commit))
