@@ -9,7 +9,7 @@ from click.testing import CliRunner, Result
 
 from agent.cli.main import cli
 from tests.support.agents.processes import AgentProcess, wait_until
-from tests.support.agents.proxies import WORKERS, Proxies
+from tests.support.agents.proxies import CALLER, WORKERS, Proxies
 from tests.support.agents.proxy_fixtures import run_on
 from tests.support.host.namespaces import Host, hosts, needs_namespaces
 from tests.support.peers.socket_peers import Application, Peer, get
@@ -216,7 +216,7 @@ def test_an_excluded_port_bypasses_the_mesh_and_removal_ends_redirection(world: 
     assert world.redirect(world.web, "-service=web").exit_code == 0
 
 
-def test_each_port_of_a_service_is_reached_by_its_number_and_has_its_own_mtls_mode(world: World) -> None:
+def test_each_port_of_a_service_is_reached_by_its_number_and_has_its_own_mtls_mode(world: World, proxies) -> None:
     web, api = world.agents.values()
     ports = {"http": 8100, "admin": 8101}
     with world.api.entered():
@@ -234,7 +234,8 @@ def test_each_port_of_a_service_is_reached_by_its_number_and_has_its_own_mtls_mo
     wait_until(lambda: world.ask(address, 8101) == (200, b"admin"))
     for dialed in (address, world.api.address):
         assert [world.ask(dialed, port) for port in ports.values()] == [(200, b"http"), (200, b"admin")]
-    assert world.ask(address, 8080)[0] == 0  # another service's port on that host
+    unreachable = 0 if proxies.is_envoy(CALLER) else 503  # only the built-in sidecar detects HTTP
+    assert world.ask(address, 8080)[0] == unreachable  # another service's port on that host
     wait_until(lambda: world.ask(world.api.address, 8101, caller=world.outside) == (200, b"admin"))
     assert world.ask(world.api.address, 8100, caller=world.outside)[0] == 0
     assert world.redirect(world.api, "-remove", "-service=store").exit_code == 0
