@@ -9,6 +9,7 @@ import pytest
 from tests.manual.hosts import Shell
 from tests.manual.pages import Command
 from tests.manual.setups import empty, installed
+from tests.support import crashes
 from tests.support.host.namespaces import needs_namespaces
 from tests.support.host.needs import needs
 from tests.tools.record_release import checkout
@@ -58,7 +59,7 @@ def test_root_keeps_its_host_without_servers_and_loses_everything_when_revoked(t
         see(server, ACCESS, "[]")
 
 
-def test_one_command_moves_the_stopped_data_of_0_4_to_host_tokens(tmp_path_factory, crashes):
+def test_one_command_moves_the_stopped_data_of_0_4_to_host_tokens(tmp_path_factory):
     folder = tmp_path_factory.mktemp("m")
     with installed(folder, ("server1", "host1")) as shells:
         server, host = shells.values()
