@@ -185,6 +185,8 @@ def test_reports_show_only_what_the_token_may_read(tmp_path):
     agent.start()
     try:
         wait_until(lambda: agent.leader() and ask("PUT", "/v1/kv/ready"))
+        tcp = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "tcp"}}
+        assert ask("PUT", "/v1/config", json.dumps(tcp))  # so that the reports name api, for which HTTP is assumed
         sidecar = {
             "Service": "api-proxy",
             "Kind": "connect-proxy",
