@@ -15,7 +15,7 @@ def dated_program(ahead_s: float) -> str:
         f"import time; real = time.time; time.time = lambda: real() + {ahead_s}\n"
         # Workers keep the real clock, by which the certificates have expired. An agent's pings correct it.
         "from agent.host.workers import supervisor\n"
-        f"ping = supervisor.Ping; supervisor.Ping = lambda _, *rest, **more: ping({ahead_s}, *rest, **more)\n"
+        f"ping = supervisor.Ping; supervisor.Ping = lambda **fields: ping(**fields | dict(clock_ahead_s={ahead_s}))\n"
         "from agent.__main__ import main; main()"
     )
 
