@@ -17,7 +17,7 @@ from agent.cluster.client import ClientCluster
 from agent.cluster.gossip.copies import CopyDetector
 from agent.cluster.gossip.join import Joining, lan_joining, wan_joining
 from agent.cluster.gossip.last_run import knows_peers
-from agent.cluster.gossip.servers import ENVOY_TAG
+from agent.cluster.gossip.servers import ENVOY_TAG, UNCHECKED_TAG
 from agent.cluster.gossip.user_events import UserEvents
 from agent.cluster.joining import joined_by_token
 from agent.cluster.state.backend import Backend
@@ -438,6 +438,7 @@ class Agent:
             nursery.start_soon(self._restart_after, self._address_change)
             cluster = self._cluster
             if self.checks_upgrade and not isinstance(cluster, ClientCluster):
+                cluster.publish_tag(UNCHECKED_TAG, "1")  # before it joins
                 nursery.start_soon(self._leave_unaccepted_upgrade, cluster)
             change = cluster.restart_needed if isinstance(cluster, ClientCluster) else cluster.primary_change
             nursery.start_soon(self._restart_after, change)
@@ -606,6 +607,8 @@ class Agent:
                 _LOG.error("%s", line)
             self._stop_error = ConfigError(next_step)
             await self.leave()
+        else:
+            server.publish_tag(UNCHECKED_TAG, "")
 
     async def _restart_after(self, change: Callable[[], Awaitable[str]]) -> None:
         """Stop without a leave once `change` returns its description, so that `run_agent` starts a new agent."""

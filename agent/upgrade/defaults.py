@@ -34,6 +34,7 @@ from mesh.resources.names import labels_of
 from mesh.traffic.chain import Chain
 from mesh.traffic.effective import general_config
 from mesh.traffic.not_followed import is_set
+from mesh.traffic.service_resources import service_label
 
 _AMBIGUOUS: Final = "a path with //, ;, %2F or %5C"
 _POLICY_PATHS: Final = ("rules.to.operation.paths", "rules.to.operation.notPaths")
@@ -272,15 +273,24 @@ def gateway_behaviour(cluster: StoredCluster) -> Iterator[Change]:
 
 
 def mesh_wide_tcp(cluster: StoredCluster) -> Iterator[Change]:
-    """Yield the ports at which an operator's mesh-wide `tcp` begins to yield to a rule or to the port's name."""
+    """Yield the routes and ports for which an operator's mesh-wide `tcp` begins to yield to a rule or to the port's name."""
     if str(cluster.mesh_wide.get(ProxySettings.protocol.key)).lower() != "tcp":
         return
+    for resources in (found for by_name in cluster.config.resources.values() for found in by_name if found.needs_http):
+        service = cluster.config.service(label := service_label(resources.service))
+        if service.is_protocol_implied and service.entry("service-defaults") is None:
+            yield Change(
+                kind="rule",
+                subject=str(resources.needs_http),
+                text=f"begins to apply despite the mesh-wide tcp: calls to {label} are parsed as HTTP, and can move; "
+                + _callers(cluster, label),
+                fix="delete it if it should not apply",
+            )
     for sidecar in cluster.sidecars:
         assert sidecar.proxy is not None
         name = service_of(sidecar)
         service = cluster.config.service(name)
-        was_implied = service.is_protocol_implied and service.entry("service-defaults") is not None
-        if sidecar.proxy.config.get(ProxySettings.protocol.key) or service.defaults.protocol or was_implied:
+        if sidecar.proxy.config.get(ProxySettings.protocol.key) or service.defaults.protocol or service.is_protocol_implied:
             continue
         proxy = with_defaults(sidecar.proxy, cluster.config)
         as_declared = replace(proxy, config={**proxy.config, ProxySettings.protocol.key: "tcp"})

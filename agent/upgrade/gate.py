@@ -14,7 +14,7 @@ from agent.upgrade.members import Members, request_members
 from agent.upgrade.outcome import Outcome, record_outcome
 from agent.upgrade.stored_state import state_in_folder
 from mesh.agent_levels import PREVIOUS
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, ProtocolError, StorageFailed
 from mesh.gossip.members import Member
 from mesh.model.check import SERF_HEALTH_ID, Check
 from mesh.model.query import ListNodeHealth
@@ -28,7 +28,10 @@ async def check_before_start(config: AgentConfig, outcome: Outcome | None) -> bo
     Return False if the server has never been in a cluster, so that nothing could be checked.
     """
     assert config.raft_folder is not None
-    store = state_in_folder(config.raft_folder)
+    try:
+        store = state_in_folder(config.raft_folder)
+    except (StorageFailed, ProtocolError) as error:
+        raise ConfigError(str(error)) from error
     if not store.cluster_id:
         return False
     members = await request_members(config)
@@ -41,7 +44,7 @@ async def check_before_start(config: AgentConfig, outcome: Outcome | None) -> bo
 def check_joined_cluster(store: Store, lan: Iterable[Member], wan: Iterable[Member], config: AgentConfig) -> None:
     """Raise ConfigError with the list of changes, unless that is empty or another server has begun the upgrade."""
     members = Members(
-        lan={member.name: member.tags for member in lan if member.status != "left" and member.name != config.node_name},
+        lan={member.name: member.tags for member in lan if member.status != "left"},
         wan={member.name: member.tags for member in wan if member.status != "left"},
     )
     if not has_begun(store, members):

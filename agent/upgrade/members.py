@@ -11,7 +11,7 @@ import trio
 
 from agent.cluster.gossip.keyring_file import KeyringFile
 from agent.cluster.gossip.last_run import saved_peers
-from agent.cluster.gossip.servers import OLDEST_TAG, SERVER_ROLE, VERSION_TAG, agent_level, is_too_old
+from agent.cluster.gossip.servers import OLDEST_TAG, SERVER_ROLE, UNCHECKED_TAG, VERSION_TAG, agent_level, is_too_old
 from agent.cluster.gossip.streams import GossipStreams
 from agent.common.config import AgentConfig
 from agent.upgrade.change import Change, format_names
@@ -39,7 +39,8 @@ class Members(msgspec.Struct, frozen=True, kw_only=True):
     @property
     def has_upgraded_server(self) -> bool:
         """True if the upgrade of this datacenter has begun."""
-        return any(tags.get("role") == SERVER_ROLE and is_upgraded(tags) for tags in self.lan.values())
+        checked = (tags for tags in self.lan.values() if tags.get("role") == SERVER_ROLE and UNCHECKED_TAG not in tags)
+        return any(map(is_upgraded, checked))
 
     def other_datacenters(self, own: str) -> TagsByName:
         return {name: tags for name, tags in self.wan.items() if tags.get("dc") != own}

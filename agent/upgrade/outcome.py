@@ -3,6 +3,7 @@
 from pathlib import Path
 from typing import Final, Literal, get_args
 
+from agent.server.raft.recovery import last_start
 from agent.system.files import replace_file
 from agent.upgrade.change import RELEASE
 from mesh.errors import ConfigError
@@ -12,9 +13,12 @@ _FILE: Final = "upgrade-check"
 
 
 def recorded_outcome(data_dir: Path) -> Outcome | None:
-    """Return the outcome of a check by this release, or None if there was none."""
+    """Return the outcome of a check by this release, or None if there was none, or another release has started since."""
     try:
         text = (data_dir / _FILE).read_text(errors="replace")
+        version, started_at_s = last_start(data_dir / "raft")
+        if version.partition(".dev")[0] != RELEASE and started_at_s > (data_dir / _FILE).stat().st_mtime:
+            return None
     except FileNotFoundError:
         return None
     except OSError as error:

@@ -250,7 +250,7 @@ def without_sidecar(service: str, targets: Sequence[TargetConfig]) -> Iterator[I
     """Yield the rules that only the destination's sidecar enforces, if none of the targets has one."""
     if all(target.plain for target in targets):
         reason = "the destination's sidecar enforces these, and this destination is called without one"
-        yield from _ineffective(service, "external-host", ("request limit", "JWT validation"), reason)
+        yield from _ineffective(service, "external-host", ("request limit", "rate limit", "JWT validation"), reason)
 
 
 def at_destination(service: str, inbound: ListenerConfig) -> Iterator[IneffectiveRules]:

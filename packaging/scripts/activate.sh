@@ -23,15 +23,16 @@ starts_slowly() {
     systemctl --quiet is-active mesh
 }
 
+again="install the package again (with dnf: dnf reinstall)" # rpm has recorded it as installed by now
 if is_running && ! error=$(package/bin/mesh validate /etc/mesh.d 2>&1) &&
     current/bin/mesh validate /etc/mesh.d >/dev/null 2>&1; then
     echo "$error" >&2
     echo "Mesh $(cat package/VERSION) rejects /etc/mesh.d, so $(cat current/VERSION) keeps running." \
-        "Correct the files, and install the package again." >&2
+        "Correct the files, and $again." >&2
     exit 1
 fi
 if is_running && ! package/bin/mesh upgrade check -config-dir /etc/mesh.d >&2; then
-    echo "Mesh $(cat current/VERSION) keeps running. Follow the steps above, and install the package again." >&2
+    echo "Mesh $(cat current/VERSION) keeps running. Follow the steps above, and $again." >&2
     exit 1
 fi
 rm -f /usr/lib/systemd/system/mesh*.service.d/rejected-upgrade.conf # the script of PREVIOUS writes these when it stops

@@ -153,21 +153,42 @@ def test_a_member_that_does_not_respond_is_unknown_until_that_is_accepted(cluste
     server.wait_ready()
 
 
-def test_a_replacement_server_leaves_again_until_the_changes_are_accepted(cluster, tmp_path):
+def test_replacement_servers_leave_again_until_the_changes_are_accepted(cluster, tmp_path):
     (server,) = cluster.servers
     server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"strict_paths": False}})
     flags = "-server", f"-retry-join={server.gossip_address}", "-proxy-workers=1"
-    cluster.servers.append(new := AgentProcess("s2", tmp_path, *flags, environment=UNACCEPTED))
-    new.start()
-    assert new.running.wait(READY_S) == 1
-    assert "setting: proxy-defaults global: sets strict_paths = false" in new.log.read_text()
+    batch = [AgentProcess(name, tmp_path, *flags, environment=UNACCEPTED) for name in ("s2", "s3")]
+    cluster.servers += batch
+    for new in batch:
+        new.start()
+    for new in batch:
+        assert new.running.wait(READY_S) == 1
+        assert "setting: proxy-defaults global: sets strict_paths = false" in new.log.read_text()
 
     def raft_servers():
         return [row["Node"] for row in json.loads(server.get("/v1/operator/raft/configuration"))["Servers"]]
 
     wait_until(lambda: server.writes() and raft_servers() == ["s1"])
-    new.start(f"-accept-upgrade={RELEASE}")
+    batch[0].start(f"-accept-upgrade={RELEASE}")
     wait_until(lambda: "s2" in raft_servers())
+
+
+def test_an_acceptance_ends_when_the_earlier_release_starts_again(cluster):
+    (server,) = cluster.servers
+    server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"strict_paths": False}})
+    assert [mesh(server, "upgrade", "check", *flags).returncode for flags in (["-accept"], [])] == [0, 0]
+    restart(server, checkout(RELEASES[-1]))
+    cluster.wait_ready()
+    wait_until(lambda: mesh(server, "upgrade", "check").stdout.endswith("-accept\n"))
+
+
+def test_a_damaged_log_is_reported_in_one_line(cluster):
+    (server,) = cluster.servers
+    server.stop()
+    (server.data_dir / "raft/raft.db").write_bytes(b"damaged" * 1000)
+    restart(server, ROOT)
+    assert server.running.wait(READY_S) == 1
+    assert server.log.read_text().splitlines()[-1].startswith("mesh agent: ")
 
 
 def test_the_packages_check_passes_a_client_and_can_accept_for_a_silent_server(cluster, tmp_path):

@@ -36,10 +36,11 @@ def defaults(*, update: bool, output_format: str, **_: object) -> None:
     """
     api = connect(answer_timeout_s=VALIDATION_S_MAX)
     entries = {kind: general_entry(api, kind) for kind in GENERAL_KINDS}
-    migrated = next(filter(_has_migrated_protocol, entries.values()), None)
+    migrated = list(filter(_has_migrated_protocol, entries.values()))
     if update and migrated:
-        replace_defaults(api, migrated, _without_migrated_protocol(migrated))
-        entries, migrated = {kind: general_entry(api, kind) for kind in GENERAL_KINDS}, None
+        for entry in migrated:
+            replace_defaults(api, entry, _without_migrated_protocol(entry))
+        entries, migrated = {kind: general_entry(api, kind) for kind in GENERAL_KINDS}, []
     cluster, own = (entry.get("Config") or {} for entry in entries.values())
     if output_format == "json":
         print_json({"Cluster": cluster, "NewClusters": cast(Json, STORED_DEFAULTS), "ProxyDefaults": own})
@@ -48,8 +49,8 @@ def defaults(*, update: bool, output_format: str, **_: object) -> None:
     print_table(("Setting", "In effect", "Source", "Default"), [_row(key, entries) for key in keys])
     if migrated:
         click.echo("\n`mesh defaults -update` would make these changes:\n")
-        document = json.dumps(_without_migrated_protocol(migrated), indent=2).encode()
-        print_changes(api, read_resources({migrated["Kind"]: document}), (), "pretty")
+        documents = {entry["Kind"]: json.dumps(_without_migrated_protocol(entry)).encode() for entry in migrated}
+        print_changes(api, read_resources(documents), (), "pretty")
         click.echo("\nRules that need HTTP then begin to apply. `mesh analyze` reports them as having no effect today.")
 
 

@@ -41,6 +41,7 @@ SUBSCRIPTIONS_TAG = "ft_sub"  # servers: always "1", or the clients of PREVIOUS 
 PEERING_PORT_TAG = "grpc_tls_port"  # servers: the port on which they accept peers, once they listen
 EXTERNAL_TAG = "ext"  # servers: the RPC address for agents outside their network, as host:port
 LINKS_TAG = "links"  # servers: "1" while they know linked members (mesh.gossip.links)
+UNCHECKED_TAG = "unchecked"  # servers: "1" from a start without data until the check before an upgrade has passed
 ENCRYPTED, CERTIFIED = "1", "2"
 WAN_PORT_TAG = "wan_join_port"  # LAN pool only: a server's WAN gossip port, or 0 if WAN gossip is disabled
 JOIN_TOKEN_ADVICE = (  # for an agent without a gossip key

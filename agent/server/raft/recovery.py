@@ -86,6 +86,15 @@ def stored_level(folder: Path) -> int | None:
         return None
 
 
+def last_start(folder: Path) -> tuple[str, float]:
+    """Return the version that has last used a raft directory, and when it started there. Raises OSError."""
+    path = folder / _ORIGIN_FILE
+    try:
+        return msgspec.json.decode(path.read_bytes(), type=_Origin).version, path.stat().st_mtime
+    except ValueError:
+        return "", 0.0
+
+
 def note_cluster(folder: Path, datacenter: str, cluster_id: str, level: int) -> None:
     """Record in the raft directory's `origin.json` which datacenter and cluster the directory belongs to.
 

@@ -48,6 +48,8 @@ def migrate_defaults(store: Tables, index: int, changed: set[WatchKey]) -> None:
     keeps_tcp = not (_protocol(cluster) or _protocol(proxy))
     # An owner would undo the write, and a secondary's new entry would hide the primary's.
     may_write_proxy = not is_secondary if proxy is None else not (proxy.is_replicated or owner_of(proxy))
+    # The operator may write an existing entry again from a file that has no protocol.
+    needs_fallback = keeps_tcp and (proxy is not None or not may_write_proxy)
     if keeps_tcp and may_write_proxy:
         _store(store, _with_tcp(proxy or ConfigEntry(*PROXY_DEFAULTS, {}, {INITIAL_KEY: "true"})), index, changed)
     if _is_local(proxy := store.config.get(*PROXY_DEFAULTS)):
@@ -58,7 +60,7 @@ def migrate_defaults(store: Tables, index: int, changed: set[WatchKey]) -> None:
     takes_primarys = is_secondary and not _is_local(proxy) if cluster is None else cluster.is_replicated
     if not takes_primarys:
         cluster = _completed(cluster)
-        _store(store, _with_tcp(cluster) if keeps_tcp and not may_write_proxy else cluster, index, changed)
+        _store(store, _with_tcp(cluster) if needs_fallback else cluster, index, changed)
 
 
 def complete_defaults(store: Tables, index: int, changed: set[WatchKey]) -> None:

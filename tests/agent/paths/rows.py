@@ -142,6 +142,18 @@ def _request_limit(column: Column) -> list[Manifest]:
     ]
 
 
+def _rate_limit(column: Column) -> list[Manifest]:
+    limit = {"RequestsPerSecond": 1, "RequestsMaxBurst": 2}
+    return [{"Kind": "service-defaults", "Name": column.api, "RateLimits": {"InstanceLevel": limit}}]
+
+
+async def _limits_rate(column: Column) -> bool:
+    """Return whether some of many quick calls succeed, and some reach no instance."""
+    await trio.sleep(2)
+    results = [await column.call() for _ in range(16)]
+    return any(_has(column, result, 200) for result in results) and not all(result.instance for result in results)
+
+
 def _intention(column: Column, **source: object) -> list[Manifest]:
     return [{"Kind": "service-intentions", "Name": column.api, "Sources": [{"Name": column.caller, **source}]}]
 
@@ -263,6 +275,7 @@ ROWS = (
     ),
     Row("Hash", "consistent hash", _hashes, _policy(loadBalancer={"consistentHash": {"httpHeaderName": "x-user"}})),
     Row("Request limit", "request limit", _limits_concurrency, _request_limit),
+    Row("Rate limit", "rate limit", _limits_rate, _rate_limit),
     Row("Deny by intention", "", _denies, lambda column: _intention(column, Action="deny")),
     Row("Deny by request", "", _denies_one_method, _denied_method),
     Row("JWT", "JWT validation", _validates_jwts, _authentication),

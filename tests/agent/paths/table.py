@@ -25,6 +25,7 @@ Configured ejection  yes       yes   yes    yes         yes         no   yes    
 Circuit breaker      yes       yes   yes    yes         yes         no   yes      yes      yes       yes
 Hash                 yes       yes   no     no          no          no   yes      yes      yes       yes
 Request limit        yes       yes   yes    yes         yes         yes  yes      yes      no        yes
+Rate limit           yes       yes   yes    yes         yes         yes  yes      yes      no        yes
 Deny by intention    yes       yes   yes    yes         yes         yes  yes      yes      yes       yes
 Deny by request      yes       yes   yes    yes         yes         yes  yes      yes      yes       yes
 JWT                  yes       yes   yes    yes         yes         yes  yes      yes      no        yes

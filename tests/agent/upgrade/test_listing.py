@@ -118,7 +118,7 @@ def test_a_mesh_wide_tcp_lists_the_services_whose_routes_need_http():
         resource("VirtualService", "{hosts: [api], http: [{directResponse: {status: 204}}]}"), lacks_defaults=False
     )
     store.config.rows[PROXY_DEFAULTS] = ConfigEntry(*PROXY_DEFAULTS, {"Config": {"protocol": "tcp"}})
-    assert ("rule", "port 9001 of api") in listed(store)
+    assert ("rule", "VirtualService default/added") in listed(store)
     assert ("rule", "port 8000 of web") not in listed(store)
 
 

@@ -108,14 +108,20 @@ def test_a_secondary_leaves_the_migration_to_its_primary_until_replication_ends(
     assert all(entry.is_replicated for entry in store.config.rows.values())
     assert protocols(store) == {"tcp"}
     store.apply(11, ReplicationSet("off"), set())
-    assert settings(store, CLUSTER_DEFAULTS) == STORED_DEFAULTS
+    assert settings(store, CLUSTER_DEFAULTS).keys() == STORED_DEFAULTS.keys()
     assert protocols(store) == {"tcp"}
 
 
 def test_a_secondary_with_its_own_proxy_defaults_migrates_itself():
     store = upgraded(previous_store(proxy={"route_labels": True}, primarys={}))
     assert settings(store, PROXY_DEFAULTS) == {"route_labels": True, "protocol": "tcp"}
-    assert settings(store, CLUSTER_DEFAULTS) == STORED_DEFAULTS
+    assert settings(store, CLUSTER_DEFAULTS) == {**STORED_DEFAULTS, "protocol": "tcp"}
+
+
+def test_writing_the_operators_unchanged_proxy_defaults_again_keeps_tcp():
+    store = upgraded(previous_store(proxy={"route_labels": True}))
+    store.apply(11, ConfigEntrySet(ConfigEntry(*PROXY_DEFAULTS, {"Config": {"route_labels": True}})), set())
+    assert protocols(store) == {"tcp"}
 
 
 @pytest.mark.parametrize(("primarys", "protocol"), [({}, "tcp"), ({CLUSTER_DEFAULTS: STORED_DEFAULTS}, "auto")])

@@ -11,6 +11,7 @@ from agent.common.parsing.strict_json import MalformedJson
 from agent.integrations.migrate.cluster import Cluster
 from agent.integrations.migrate.source import read_entries
 from agent.integrations.migrate.target.common import Policy, rejection
+from mesh.effective.http_settings import http_settings
 from mesh.errors import InvalidRequest, Refused
 from mesh.migrate.consul.items import Body, Item, Result
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
@@ -82,7 +83,9 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
             with collect_warnings(lenient=False) as notices:
                 entry = checked_config_entry(item.body)
             old = stored(entry.kind).get(item.name.lower())
-            outcome = policy.outcome(exists=old is not None, is_same=old is not None and _is_same(entry, old))
+            for_tcp, left_out = _without_http_settings(item.body, entry)
+            forms = entry, checked_config_entry(for_tcp) if left_out else entry
+            outcome = policy.outcome(exists=old is not None, is_same=old is not None and any(_is_same(form, old) for form in forms))
         except (MalformedJson, InvalidRequest, Refused) as error:
             return Result(item.name, "rejected", str(error))
         if outcome != "unchanged" and is_replicable(entry) and primary():
@@ -91,11 +94,23 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
             return Result(item.name, "rejected", reason)
         cas = {"cas": 0 if old is None else old.index}
         if policy.writes(outcome) and (reason := rejection(mesh, "PUT", "/v1/config", item.body, cas)):
-            return Result(item.name, "rejected", reason)
+            # Consul accepts settings for HTTP on a tcp service, and ignores them.
+            if not left_out or rejection(mesh, "PUT", "/v1/config", for_tcp, cas):
+                return Result(item.name, "rejected", reason)
+            notices.append(f"{' and '.join(left_out)} would have no effect with the protocol tcp, and is left out")
         notes = "; ".join(filter(None, (item.note, *notices)))
         return Result(item.name, outcome, notes if outcome in ("created", "updated") else "")
 
     return with_retries(sorted(items, key=lambda item: entry_rank(item.name)), write)
+
+
+def _without_http_settings(body: Body, entry: ConfigEntry) -> tuple[Body, list[str]]:
+    """Return an entry's body without the fields that need HTTP, and their names."""
+    fields, kept = [setting.field for setting in http_settings(entry)], dict(body)
+    for name, _, inner in (field.partition(".") for field in fields):
+        if isinstance(value := kept.pop(name, None), dict) and inner:
+            kept[name] = {key: item for key, item in value.items() if key != inner}
+    return kept, fields
 
 
 def _is_same(entry: ConfigEntry, stored: Item) -> bool:

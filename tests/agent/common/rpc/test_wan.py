@@ -13,9 +13,11 @@ from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, ApplyCall, ElsewhereCall, SignLeafCall, StatusCall, decode_result
 from agent.common.telemetry import Metrics
 from agent.server.state.remote_servers import RemoteServers
+from mesh.agent_levels import PREVIOUS
 from mesh.errors import DatacenterAway, OutcomeUnknown, Refused, UnknownDatacenter, Unreachable
 from mesh.gossip.events import MemberFailed, MemberJoined, MemberReaped
-from mesh.model.command import CaRootsSet, FormatsBegin, KvSet
+from mesh.model import formats
+from mesh.model.command import CaRootsSet, KvDelete, KvSet
 from mesh.model.query import GetKv, ReadOptions
 from tests.support.agents.clusters import until, world
 from tests.support.agents.flaky_servers import FlakyServer, member
@@ -47,16 +49,17 @@ async def test_joining_one_server_of_another_datacenter_discovers_all_its_server
 async def test_a_write_that_an_older_remote_datacenter_would_partly_lose_is_rejected(monkeypatch):
     async with world(expect=1) as here, world(expect=1) as there:
         server = await here.start_server("s1", wan_port=0)
-        monkeypatch.setattr(membership, "LEVEL", 0)
-        away = await there.start_server("s1", wan_port=0, datacenter="dc2")
-        monkeypatch.undo()
+        monkeypatch.setattr(formats, "ADDITIONS", {"KvDelete": formats.LEVEL})
+        with monkeypatch.context() as patch:
+            patch.setattr(membership, "LEVEL", PREVIOUS.formats)
+            away = await there.start_server("s1", wan_port=0, datacenter="dc2")
         host, port = server.cluster.wan.gossip.address
         await away.cluster.wan.gossip.join([f"{host}:{port}"])
         await until(lambda: len(server.cluster.wan.gossip.members()) == 2)
         elsewhere = server.backend.in_datacenter("dc2")
         assert (await elsewhere.apply(KvSet("k"))).ok
         with pytest.raises(Refused, match=r"server s1\.dc2 would lose part"):
-            await elsewhere.apply(FormatsBegin(1))
+            await elsewhere.apply(KvDelete("k"))
 
 
 async def test_a_lan_pool_and_a_wan_pool_do_not_merge():
