@@ -273,7 +273,7 @@ def gateway_behaviour(cluster: StoredCluster) -> Iterator[Change]:
 
 
 def mesh_wide_tcp(cluster: StoredCluster) -> Iterator[Change]:
-    """Yield the routes and ports for which an operator's mesh-wide `tcp` begins to yield to a rule or to the port's name."""
+    """Yield the routes and ports for which an operator's mesh-wide `tcp` begins to yield to a rule or a name."""
     if str(cluster.mesh_wide.get(ProxySettings.protocol.key)).lower() != "tcp":
         return
     for resources in (found for by_name in cluster.config.resources.values() for found in by_name if found.needs_http):
@@ -290,7 +290,11 @@ def mesh_wide_tcp(cluster: StoredCluster) -> Iterator[Change]:
         assert sidecar.proxy is not None
         name = service_of(sidecar)
         service = cluster.config.service(name)
-        if sidecar.proxy.config.get(ProxySettings.protocol.key) or service.defaults.protocol or service.is_protocol_implied:
+        if (
+            sidecar.proxy.config.get(ProxySettings.protocol.key)
+            or service.defaults.protocol
+            or service.is_protocol_implied
+        ):
             continue
         proxy = with_defaults(sidecar.proxy, cluster.config)
         as_declared = replace(proxy, config={**proxy.config, ProxySettings.protocol.key: "tcp"})

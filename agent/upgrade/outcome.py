@@ -13,7 +13,7 @@ _FILE: Final = "upgrade-check"
 
 
 def recorded_outcome(data_dir: Path) -> Outcome | None:
-    """Return the outcome of a check by this release, or None if there was none, or another release has started since."""
+    """Return the outcome of a check by this release, unless another release has started since."""
     try:
         text = (data_dir / _FILE).read_text(errors="replace")
         version, started_at_s = last_start(data_dir / "raft")

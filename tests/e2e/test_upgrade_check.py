@@ -87,6 +87,8 @@ def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
         for resource in (NO_ADMIN, ROUTE):
             server.put("/v1/resources", resource)
         server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"scale_workers": False}})
+        limit = {"InstanceLevel": {"RequestsPerSecond": 1}}
+        server.put("/v1/config", {"Kind": "service-defaults", "Name": "web", "RateLimits": limit})
         paths = "/", "/routed", "/admin/users", "//admin/users"
         wait_until(lambda: [status_of(client, path) for path in paths] == [200, 204, 403, 200])
 
@@ -117,6 +119,7 @@ def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
             client.wait_for_proxies()
             wait_until(lambda: [status_of(client, path) for path in paths] == [200, 204, 403, 403])
 
+        assert "would begin to apply: RateLimits of web\n" in mesh(server, "defaults").stdout
         assert mesh(server, "defaults", "-update").returncode == 0
         assert json.loads(server.get("/v1/config/proxy-defaults/global")).get("Config", {}) == {}
         assert ["protocol", "auto", "built", "in", "auto"] in map(

@@ -7,7 +7,7 @@ from agent.system.net import dns_client
 from mesh.model.command import EntriesApply, IntentionUpsert
 from mesh.model.config_entry import RESOURCE
 from mesh.model.intention import Intention
-from mesh.resources.istio.egress_proposal import proposed_rules
+from mesh.resources.istio.egress_proposal import entry_spec, manifest_of
 from mesh.traffic_metrics.egress import EgressKey
 from tests.sim.tenant_egress import BLOCKED, CDN, HOST_DNS, EgressWorld, exchange
 from tests.sim.tenant_operations import set_up, start_pod
@@ -76,16 +76,23 @@ async def test_an_operators_sidecar_is_never_replaced(world, capsys):
     assert "keeps the Sidecar default/default; add */git.test to its hosts" in capsys.readouterr().err
 
 
-async def test_only_a_mesh_wide_policy_adds_a_deny(world):
+async def test_a_mesh_wide_policy_needs_no_intentions(world):
     world.restrict(namespace="istio-system")
     world.record(APP, "cache")
-    (intentions,) = (manifest for manifest in world.suggest() if "Sources" in manifest)
-    assert intentions["Sources"] == [{"Name": APP, "Action": "allow"}, {"Name": "*", "Action": "deny"}]
+    assert not any("Sources" in manifest for manifest in world.suggest())
     assert (await reached(world)).keys() == {("git.test", 443), ("cache", 443)}
 
 
 async def test_the_rules_of_an_earlier_proposal_are_extended(world):
-    world.apply("operator", *proposed_rules([EgressKey(APP, "default", "pay.test", 443, "tls", "unlisted")]))
+    entry = entry_spec("pay.test", [EgressKey(APP, "default", "pay.test", 443, "tls", "unlisted")])
+    sidecar = {"workloadSelector": {"labels": {"app": APP}}, "outboundTrafficPolicy": {"mode": "REGISTRY_ONLY"}}
+    sources = [{"Name": APP, "Action": "allow"}, {"Name": "*", "Action": "deny"}]
+    world.apply(
+        "operator",
+        manifest_of("ServiceEntry", "egress-pay.test", entry),
+        {"Kind": "service-intentions", "Name": "pay.test", "Sources": sources},
+        manifest_of("Sidecar", f"{APP}-egress", sidecar),
+    )
     assert kinds(world.suggest()) == ["ServiceEntry"]
     assert await reached(world) == {("git.test", 443): PINNED, ("pay.test", 443): CDN}
 

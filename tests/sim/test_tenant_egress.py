@@ -115,7 +115,6 @@ FAULTS = {
     "a rule uses the host's DNS": ("receiver", Egress, "dns_for", lambda *_: ()),
     "a short name is blocked": ("receiver", ExternalHost, "dialed_name", property(lambda host: host.name)),
     "a name unlocks an address": ("forged name", Egress, "dynamic", _following_dialed),
-    "a suggestion denies all others": ("label", egress_rules, "_is_registry_only", lambda *_: True),
     "an entry is for all callers": ("bystander", service_entry, "caller_of", lambda _: ""),
     "callers share their ports": ("other hosts", service_entry, "caller_of", lambda _: ""),
     "a Sidecar selects by label alone": ("bystander", mesh_wide, "caller_of", lambda _: ""),

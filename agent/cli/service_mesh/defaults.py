@@ -1,6 +1,7 @@
 """`mesh defaults`: the mesh-wide proxy settings, and the removal of those that an upgrade has written."""
 
 import json
+from collections.abc import Iterator
 from functools import partial
 from typing import Any, cast
 
@@ -9,13 +10,15 @@ import click
 from agent.cli.common.client import Api, Json, connect
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.local_writes import note_local_write
-from agent.cli.common.output import print_json, print_table
+from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.service_mesh.resources import VALIDATION_S_MAX, print_changes
 from agent.common.definitions.resources import read_resources
 from mesh.agent_levels import PREVIOUS
-from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS
+from mesh.effective.http_settings import http_settings
+from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, ConfigEntry
 from mesh.model.ownership import INITIAL_KEY, MIGRATED_KEY
+from mesh.names import fold
 from mesh.proxy_settings import ALWAYS_ON, SETTINGS, ProxySettings, keeps_default
 from mesh.state.migrations.defaults import STORED_DEFAULTS
 
@@ -51,7 +54,23 @@ def defaults(*, update: bool, output_format: str, **_: object) -> None:
         click.echo("\n`mesh defaults -update` would make these changes:\n")
         documents = {entry["Kind"]: json.dumps(_without_migrated_protocol(entry)).encode() for entry in migrated}
         print_changes(api, read_resources(documents), (), "pretty")
-        click.echo("\nRules that need HTTP then begin to apply. `mesh analyze` reports them as having no effect today.")
+        if dormant := list(_dormant_settings(api)):
+            click.echo(printable(f"\nThese settings need HTTP, and would begin to apply: {', '.join(dormant)}"))
+
+
+def _dormant_settings(api: Api) -> Iterator[str]:
+    """Yield the settings that have no effect because their service has the mesh-wide `tcp`."""
+    rows = [
+        row
+        for kind in ("service-defaults", "service-resolver")
+        for row in cast(list[Any], api.get(f"/v1/config/{kind}"))
+    ]
+    declared = {fold(row["Name"]) for row in rows if row.get("Protocol")}
+    for row in rows:
+        for setting in (
+            () if fold(row["Name"]) in declared else http_settings(ConfigEntry(row["Kind"], row["Name"], row))
+        ):
+            yield f"{setting.field} of {setting.service}"
 
 
 def _has_migrated_protocol(entry: dict[str, Any]) -> bool:
@@ -59,7 +78,7 @@ def _has_migrated_protocol(entry: dict[str, Any]) -> bool:
 
 
 def _without_migrated_protocol(entry: dict[str, Any]) -> dict[str, Any]:
-    kept = {field: value for field, value in entry.items() if field not in ("CreateIndex", "ModifyIndex")}
+    kept = {field: value for field, value in entry.items() if value and not field.endswith("Index")}
     meta = {key: value for key, value in entry["Meta"].items() if key not in (MIGRATED_KEY, INITIAL_KEY)}
     config = {key: value for key, value in entry["Config"].items() if key != _PROTOCOL}
     if entry["Kind"] == _KIND:

@@ -11,16 +11,12 @@ from agent.cli.common.client import Api
 from agent.cli.common.output import printable
 from agent.common.definitions.resources import read_resources
 from agent.common.http.api_basics import segment
-from mesh.effective.workload import MESH_ENTRY, workload_config
-from mesh.model.config_entry import ConfigEntry
 from mesh.model.learning import scopes_for
-from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
 from mesh.resources.document import MESH_CONFIG, Document, document_of
 from mesh.resources.istio.egress_allowlist import NEW_OUTCOMES, Allowlist
-from mesh.resources.istio.egress_proposal import entry_host, proposed_rules
-from mesh.resources.mesh_wide import WorkloadPolicies, workload_policies
-from mesh.resources.names import ROOT_NAMESPACE, labels_of
+from mesh.resources.mesh_wide import workload_policies
+from mesh.resources.names import labels_of
 from mesh.traffic_metrics.egress import EgressKey
 
 Row = dict[str, Any]
@@ -65,8 +61,6 @@ def suggested_rules(
             rules = list(allowlist.rules(list(map(_key, calls)), wildcards))
             manifests += rules
             new += unruled if rules else ()
-    if new and _is_registry_only(api, policies):
-        manifests += _denials(api, list(map(_key, new)), policies, wildcards)
     return new, manifests
 
 
@@ -85,35 +79,3 @@ def _stored_documents(api: Api) -> Iterator[Document]:
             if not accepted:
                 api.fail(f"cannot read the stored {kind} {stored['Namespace']}/{stored['Name']}; correct and apply it")
             yield document_of(accepted[0].entry)
-
-
-def _is_registry_only(api: Api, policies: WorkloadPolicies) -> bool:
-    """Return whether the policy of the whole mesh blocks unlisted hosts."""
-    entry = ConfigEntry(*MESH_ENTRY, cast(Row, api.get_or_none("/v1/config/mesh/mesh") or {}))
-    return workload_config("", {"namespace": ROOT_NAMESPACE}, {MESH_ENTRY: entry}, policies).mesh_only.value
-
-
-def _denials(api: Api, calls: Sequence[EgressKey], policies: WorkloadPolicies, wildcards: Collection[str]) -> list[Row]:
-    """Return the intentions that keep new hosts from other callers, whose agents may ignore an entry's caller.
-
-    A host that already has an entry gets none, because it may have other callers.
-    """
-    services, intentions = api.aside("/v1/catalog/services"), api.aside("/v1/config/service-intentions")
-    if not isinstance(services, dict) or not isinstance(intentions, list):
-        api.fail(
-            "cannot read all services and intentions, so a suggestion might replace some; use a token with "
-            "service:read on all services and node:read on all nodes"
-        )
-    sources = {fold(entry["Name"]): entry.get("Sources") or () for entry in cast(list[Row], intentions)}
-    taken = {*map(fold, services)} | {
-        call.host for call in calls for entry in policies.outside if entry.covers(call.host, entry.port)
-    }
-    hosts = {call: host for call in calls if "." in (host := entry_host(call, ()))}
-    manifests = proposed_rules(
-        (call for call, host in hosts.items() if host in sources or call.host not in taken),
-        wildcards=wildcards,
-        with_intentions=sources,
-        actions={(host, rule["Name"], rule.get("Action")) for host, rules in sources.items() for rule in rules},
-        note=_note,
-    )
-    return [manifest for manifest in manifests if "Sources" in manifest]

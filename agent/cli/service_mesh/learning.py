@@ -225,8 +225,6 @@ def _print_report(report: Row, new: Sequence[Row], hosts: Sequence[Row], manifes
         click.echo("\nSuggested external hosts:")
         calls = {(one["Service"], one["Host"], str(one["Port"]), one["LastAt"][:10]) for one in hosts}
         print_table(("Source", "Host", "Port", "Last"), sorted(calls))
-        if any("Sources" in manifest for manifest in manifests):
-            click.echo("The whole mesh has REGISTRY_ONLY, so intentions will deny the new hosts to all other services.")
         if addresses := sorted({one["Host"] for one in hosts if one["Protocol"] == "tcp"}):
             _warn(f"calls to {_listed(addresses)} named no host, so their rules hold only while these addresses stay")
         if len({one["Host"] for one in hosts}) > _MANY_HOSTS:

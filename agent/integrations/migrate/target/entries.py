@@ -85,7 +85,9 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
             old = stored(entry.kind).get(item.name.lower())
             for_tcp, left_out = _without_http_settings(item.body, entry)
             forms = entry, checked_config_entry(for_tcp) if left_out else entry
-            outcome = policy.outcome(exists=old is not None, is_same=old is not None and any(_is_same(form, old) for form in forms))
+            outcome = policy.outcome(
+                exists=old is not None, is_same=old is not None and any(_is_same(form, old) for form in forms)
+            )
         except (MalformedJson, InvalidRequest, Refused) as error:
             return Result(item.name, "rejected", str(error))
         if outcome != "unchanged" and is_replicable(entry) and primary():

@@ -11,13 +11,15 @@ from agent.interfaces.analysis.caller import Caller
 from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.workloads import Workloads
 from mesh.effective.config import EffectiveConfig
+from mesh.effective.http_settings import http_settings
 from mesh.errors import ConfigError
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
-from mesh.findings.objects import ObjectRef, service_ref, service_refs, source_ref
+from mesh.findings.objects import ObjectRef, entry_ref, service_ref, service_refs, source_ref
 from mesh.model.catalog import VIRTUAL_NETWORK, Service
 from mesh.model.egress import HTTPS_PORTS
 from mesh.model.summary import EXTERNAL_SOURCE
+from mesh.names import fold
 from mesh.proxyconfig.external import Egress, ExternalHost, egress_of
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.routed_hosts import RoutedHost, routed_hosts
@@ -82,6 +84,18 @@ def external_effects(workloads: Workloads) -> Iterator[Finding]:
     for (subject, port, (kind, template, advice)), names in callers.items():
         text = template.format(callers=list_names(names), port=port)
         yield Finding.of(kind, text, advice, subject, *service_refs(names), qualifier=str(port or ""))
+    yield from _without_sidecar(workloads)
+
+
+def _without_sidecar(workloads: Workloads) -> Iterator[Finding]:
+    """Yield the settings of an external host that only a destination's sidecar enforces."""
+    config = workloads.config
+    for host in sorted({fold(name) for entry in config.policies.outside for name in entry.names} - workloads.names):
+        entry = config.entries.get(("service-defaults", host))
+        for setting in http_settings(entry) if entry else ():
+            text = f"{setting.field} has no effect: no service with a sidecar has the name of this external host"
+            fix = "limit the calls at their callers, with a DestinationRule or a route"
+            yield Finding.of(kinds.NO_EFFECT, text, fix, entry_ref(setting.kind, setting.name), qualifier=setting.field)
 
 
 def bypass_problems(caller: Caller, config: EffectiveConfig, host: ExternalHost, chain: Chain) -> Iterator[str]:
