@@ -16,7 +16,7 @@ from mesh.kubernetes.workload import Enrollment, NodePort, Workload
 EARLY_S: Final = 30.0  # how far an assignment may lag behind a pod's start
 
 
-class SavedRoster(msgspec.Struct, frozen=True):
+class SavedRoster(msgspec.Struct, frozen=True, kw_only=True):
     """The state that lets an agent restart while the controller is down."""
 
     enrollments: tuple[Enrollment, ...]
@@ -91,8 +91,8 @@ class Roster:
     def saved(self) -> SavedRoster:
         """Return the state for `restore`."""
         return SavedRoster(
-            tuple(self._enrollments().values()),
-            dict(self._addresses),
+            enrollments=tuple(self._enrollments().values()),
+            addresses=dict(self._addresses),
             node_ports=self.node_ports,
             without_source_ip=self.without_source_ip,
         )

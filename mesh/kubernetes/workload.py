@@ -122,7 +122,7 @@ class NodePort(msgspec.Struct, frozen=True, kw_only=True):
     proxy_port: int
 
 
-class Assignment(msgspec.Struct, frozen=True):
+class Assignment(msgspec.Struct, frozen=True, kw_only=True):
     """All workloads of a node agent or a sidecar. `version` depends only on them, so all controllers agree on it."""
 
     version: str
@@ -138,7 +138,7 @@ class Assignment(msgspec.Struct, frozen=True):
         parts = *enrollments, *node_ports, *undecided
         fields = msgspec.to_builtins(parts, str_keys=True)  # the encoder cannot sort port numbers
         version = hashlib.sha256(msgspec.json.encode(fields, order="deterministic")).hexdigest()[:32]
-        return cls(version, enrollments, node_ports=node_ports, undecided=undecided)
+        return cls(version=version, enrollments=enrollments, node_ports=node_ports, undecided=undecided)
 
 
 class Admission(msgspec.Struct, frozen=True):

@@ -33,6 +33,7 @@ NO_SECRETS = {
     ("Route53", "secret"),  # a reference
     ("_Host", "secret"),  # a name
     ("InstallationConfig", "tls_secret"),  # a name
+    ("_Installation", "tls_secret"),  # the same, inherited
     ("Unfulfillable", "secret"),  # a name
     # These hold values of Credential, which hides its own key.
     ("_Proxy", "credentials"),

@@ -215,7 +215,7 @@ def _write_of(http_request: ApiRequest) -> Write:
 
 
 def _response(write: Write, verdict: Verdict) -> ApiResponse:
-    request = Request(write.uid, "", write.object or {})
+    request = Request(uid=write.uid, namespace="", object=write.object or {})
     if verdict.rejection:
         return json_response(reject_response(request, verdict.rejection))
     return json_response(admit_response(request, Injection(None, verdict.warnings)))

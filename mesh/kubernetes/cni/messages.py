@@ -50,7 +50,7 @@ class Enrolled(msgspec.Struct, frozen=True, tag=True):
     is_in_progress: bool = False
 
 
-class Workloads(msgspec.Struct, frozen=True, tag=True):
+class Workloads(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """All pods of the node that are in the mesh, and the node's ports that lead to pods."""
 
     workloads: tuple[Workload, ...]

@@ -4,8 +4,8 @@ Both follow from the present objects alone, so the same manifests give the same 
 """
 
 from collections.abc import Sequence
-from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from mesh.kubernetes.enrollment.names import LABEL_CHARACTERS_MAX, digest, is_reserved_name
@@ -14,7 +14,7 @@ from mesh.model.ports import PORTS_MAX
 from mesh.names import is_service_label, qualified_name
 
 
-class PortAccess(NamedTuple):
+class PortAccess(msgspec.Struct, frozen=True, kw_only=True):
     """The fields of a `Workload` that determine whose intentions decide about each port."""
 
     kept_ports: dict[int, tuple[str, ...]]
@@ -56,4 +56,4 @@ def account_port_access(services: Sequence[WorkloadService]) -> PortAccess:
         replace(s, ports=tuple(replace(p, intentions=intentions.get((s.name, p.target_port), ())) for p in s.ports))
         for s in by_name
     )
-    return PortAccess({port: shared[port] for port in direct}, tuple(with_intentions))
+    return PortAccess(kept_ports={port: shared[port] for port in direct}, services=tuple(with_intentions))

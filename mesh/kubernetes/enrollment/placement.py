@@ -113,7 +113,7 @@ def place(
         return _rejected_placement(pod, settings, text, problems)
     usable = _usable_services(selecting, problems)
     name = pod.metadata.labels.get(GATEWAY_LABEL) if settings.mode == "sidecar" else None
-    gateway, access, all_ports = None, PortAccess({}, ()), False
+    gateway, access, all_ports = None, PortAccess(kept_ports={}, services=()), False
     if name is None:
         if settings.mode == "sidecar" and (text := _sidecar_problem(pod, settings, config)):
             return _rejected_placement(pod, settings, text, problems)

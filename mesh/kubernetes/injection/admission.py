@@ -19,7 +19,7 @@ _PREFIX: Final = "Mesh: "
 _REST_BYTES: Final = 50
 
 
-class Request(Part, frozen=True):
+class Request(Part, frozen=True, kw_only=True):
     """A request to admit `object`."""
 
     uid: str

@@ -152,7 +152,7 @@ def test_a_pod_that_leaves_the_assignment_is_removed_immediately():
     roster.start(Enrollment(POD), ADDRESS, now=0)
     roster.assign([Enrollment(POD)], now=1)
     roster.assign([], now=2)
-    assert roster.saved() == SavedRoster((), {})
+    assert roster.saved() == SavedRoster(enrollments=(), addresses={})
 
 
 def test_a_restored_roster_has_the_same_instances():

@@ -57,7 +57,7 @@ class CniClient:
 
     def set_workloads(self, workloads: Iterable[Workload], node_ports: tuple[NodePort, ...] = ()) -> None:
         """Replace the list of all pods in the mesh. The first call also reports that the agent can enroll pods."""
-        self._workloads = Workloads(tuple(workloads), node_ports=node_ports)
+        self._workloads = Workloads(workloads=tuple(workloads), node_ports=node_ports)
         self._changed.set()
 
     async def run(self) -> NoReturn:

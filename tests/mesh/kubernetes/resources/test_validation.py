@@ -161,7 +161,8 @@ def test_a_deletion_is_admitted_with_a_warning_of_the_restriction_that_it_remove
 
 def test_warnings_stay_within_the_api_servers_limits():
     def sent(*warnings):
-        return admit_response(Request("1", "", {}), Injection(None, warnings))["response"]["warnings"]
+        request = Request(uid="1", namespace="", object={})
+        return admit_response(request, Injection(None, warnings))["response"]["warnings"]
 
     assert sent("a\nb\x00", "a\nb\x00") == ["Mesh: a b"]
     *shown, rest = sent(*(f"{number} {'é' * 5000}" for number in range(30)))
