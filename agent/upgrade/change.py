@@ -23,6 +23,11 @@ class Change(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     text: str
     fix: str
 
+    @property
+    def key(self) -> str:
+        """The part by which an acceptance names the change. The text can have callers, which come and go."""
+        return f"{self.kind}: {self.subject}"
+
 
 def in_order(changes: Iterable[Change]) -> list[Change]:
     """Sort changes by kind and subject, without repeats."""
@@ -32,7 +37,7 @@ def in_order(changes: Iterable[Change]) -> list[Change]:
 
 
 def format_changes(changes: Iterable[Change]) -> str:
-    return "\n".join(f"{change.kind}: {change.subject}: {change.text}\n  Fix: {change.fix}" for change in changes)
+    return "\n".join(f"{change.key}: {change.text}\n  Fix: {change.fix}" for change in changes)
 
 
 def format_names(names: Iterable[str]) -> str:

@@ -14,6 +14,7 @@ from agent.system.net.addresses import join_address
 from agent.upgrade.change import Change, format_names
 from agent.upgrade.cluster import StoredCluster, by_service, service_of
 from mesh.authz.rules import source_rules
+from mesh.effective.http_settings import http_settings
 from mesh.model.catalog import VIRTUAL_NETWORK, Service
 from mesh.model.check import SERVICE_MAINTENANCE_PREFIX
 from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS
@@ -37,6 +38,7 @@ from mesh.traffic.not_followed import is_set
 from mesh.traffic.service_resources import service_label
 
 _AMBIGUOUS: Final = "a path with //, ;, %2F or %5C"
+_SECURITY_KINDS: Final = ("AuthorizationPolicy", "RequestAuthentication")
 _POLICY_PATHS: Final = ("rules.to.operation.paths", "rules.to.operation.notPaths")
 
 
@@ -95,7 +97,7 @@ def ambiguous_paths(cluster: StoredCluster) -> Iterator[Change]:
     for document in cluster.config.documents.values():
         is_enforced = document.kind == "AuthorizationPolicy" and not document.dry_run
         if is_enforced and any(is_set(document.spec, path) for path in _POLICY_PATHS):
-            selected = (workload.service for workload in cluster.workloads.selected_by(document))
+            selected = (one.service for one in cluster.workloads.selected_by(document) if one.port or one.is_gateway)
             if names := {name for name in selected if fold(name) in services}:
                 text = f"also denies {_AMBIGUOUS} at {format_names(names)} if one of its readings is denied"
                 yield Change(
@@ -250,7 +252,9 @@ def retry_budgets(cluster: StoredCluster) -> Iterator[Change]:
     callers = _without(cluster, "throttle_retries", cluster.proxies)
     for name, _ in by_service(cluster.sidecars) if callers else ():
         chain = cluster.chain(name)
-        if chain and any(rule.retry and rule.retry.retries for host in chain.routes.hosts for rule in host.rules):
+        if chain is None or any(one.retry_budget or one.limits.retries_max for one in chain.policies.values()):
+            continue
+        if any(rule.retry and rule.retry.retries for host in chain.routes.hosts for rule in host.rules):
             yield Change(
                 kind="rule",
                 subject=f"calls to {name}",
@@ -282,10 +286,11 @@ def mesh_wide_tcp(cluster: StoredCluster) -> Iterator[Change]:
             yield Change(
                 kind="rule",
                 subject=str(resources.needs_http),
-                text=f"begins to apply despite the mesh-wide tcp: calls to {label} are parsed as HTTP, and can move; "
+                text=f"begins to apply despite the mesh-wide tcp: calls to {label} must be HTTP, and can move; "
                 + _callers(cluster, label),
                 fix="delete it if it should not apply",
             )
+            yield from _dormant_settings(cluster, label)
     for sidecar in cluster.sidecars:
         assert sidecar.proxy is not None
         name = service_of(sidecar)
@@ -302,9 +307,32 @@ def mesh_wide_tcp(cluster: StoredCluster) -> Iterator[Change]:
         for port in application_ports(proxy, proxy.local_service_port):
             before, after = (inbound_protocol(cluster.config, workload, one, port) for one in (as_declared, proxy))
             if port.port and before != after:
-                yield Change(
-                    kind="rule",
-                    subject=f"port {port.port} of {name}",
-                    text="is parsed as HTTP despite the mesh-wide tcp, because its name or a rule needs that",
-                    fix=f'to keep tcp, set Protocol = "tcp" in the service-defaults of {name}',
-                )
+                yield from _parsed_as_http(cluster, name, port.port, inspects=workload.inspects_requests(port.port))
+
+
+def _parsed_as_http(cluster: StoredCluster, service: str, port: int, *, inspects: bool) -> Iterator[Change]:
+    subject, fix = (
+        f"port {port} of {service}",
+        f'to keep tcp, set Protocol = "tcp" in the service-defaults of {service}',
+    )
+    security = (one for one in cluster.config.documents.values() if one.kind in _SECURITY_KINDS)
+    rules = {
+        str(one.origin) for one in security if any(x.service == service for x in cluster.workloads.selected_by(one))
+    }
+    cause = (format_names(rules) or "an extension") if inspects else "its name"
+    text = f"is parsed as HTTP because of {cause}, so calls fail unless they are HTTP; {_callers(cluster, service)}"
+    yield Change(kind="denied", subject=subject, text=text, fix=fix)
+    if inspects:
+        text = f"the conditions on requests in {cause} no longer deny every connection"
+        yield Change(kind="allowed", subject=subject, text=text, fix=fix)
+    yield from _dormant_settings(cluster, service)
+
+
+def _dormant_settings(cluster: StoredCluster, service: str) -> Iterator[Change]:
+    for entry in filter(None, map(cluster.config.service(service).entry, ("service-defaults", "service-resolver"))):
+        for setting in http_settings(entry):
+            subject, text = (
+                f"{entry.kind} {entry.name}",
+                f"{setting.field} begins to apply, because {service} becomes HTTP",
+            )
+            yield Change(kind="rule", subject=subject, text=text, fix="remove it if it should not apply")

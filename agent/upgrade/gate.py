@@ -11,7 +11,7 @@ from agent.common.config import AgentConfig
 from agent.upgrade.change import RELEASE, Change, format_changes, format_names, in_order
 from agent.upgrade.listing import has_begun, list_changes
 from agent.upgrade.members import Members, request_members
-from agent.upgrade.outcome import Outcome, record_outcome
+from agent.upgrade.outcome import FINAL, Outcome, record_outcome
 from agent.upgrade.stored_state import state_in_folder
 from mesh.agent_levels import PREVIOUS
 from mesh.errors import ConfigError, ProtocolError, StorageFailed
@@ -36,8 +36,11 @@ async def check_before_start(config: AgentConfig, outcome: Outcome | None) -> bo
         return False
     members = await request_members(config)
     if not has_begun(store, members):
-        unchecked = () if outcome == "passed" else _unchecked_members(store, members, config.node_name)
-        _require_none((*list_changes(store, members, config.datacenter), *unchecked), "Start the earlier version again")
+        changes = list_changes(store, members, config.datacenter)
+        unchecked = _unchecked_members(store, members, config.node_name)
+        _require_none(
+            outcome.unaccepted(changes) if outcome else (*changes, *unchecked), "Start the earlier version again"
+        )
     return True
 
 
@@ -49,7 +52,7 @@ def check_joined_cluster(store: Store, lan: Iterable[Member], wan: Iterable[Memb
     )
     if not has_begun(store, members):
         _require_none(list_changes(store, members, config.datacenter), "This server has left. Use another server")
-    record_outcome(Path(config.data_dir), "accepted")
+    record_outcome(Path(config.data_dir), FINAL)
 
 
 def _require_none(changes: Iterable[Change], first_step: str) -> None:

@@ -2,6 +2,7 @@
 
 import json
 import re
+import shlex
 import sys
 import tarfile
 import time
@@ -14,7 +15,7 @@ import msgspec
 import pytest
 
 from agent.integrations.workloads.projects import PROJECTS, REMOVED_PROJECTS
-from agent.upgrade.change import RELEASE
+from agent.upgrade.outcome import FINAL
 from mesh.state.encryption import KEY_PREFIX, WRONG_KEY
 from mesh.workloads.project_record import AddedProject
 from tests.e2e.dated_agent import dated_program
@@ -93,7 +94,9 @@ def recorded_hosts(release: str, folder: Path, running: tuple[str, ...] = HOSTS)
         for name in running:  # the crash check would take the recorded log for this test's
             shells[name].require(f"tar -C / --exclude=worker.log -xf {RELEASED / release / name}.tar.xz")
             if name == "server1":
-                shells[name].require(f"echo {RELEASE} accepted >/var/lib/mesh/upgrade-check")
+                shells[name].require(
+                    f"echo {shlex.quote(msgspec.json.encode(FINAL).decode())} >/var/lib/mesh/upgrade-check"
+                )
             shells[name].require("systemctl start mesh")
         yield tuple(shells.values())
 

@@ -185,6 +185,15 @@ def test_an_acceptance_ends_when_the_earlier_release_starts_again(cluster):
     wait_until(lambda: mesh(server, "upgrade", "check").stdout.endswith("-accept\n"))
 
 
+def test_an_acceptance_covers_only_the_entries_that_were_listed(cluster):
+    (server,) = cluster.servers
+    assert mesh(server, "upgrade", "check", "-accept").returncode == 0
+    server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"strict_paths": False}})
+    assert mesh(server, "upgrade", "check").returncode == 1
+    restart(server, ROOT)
+    assert server.running.wait(READY_S) == 1
+
+
 def test_a_damaged_log_is_reported_in_one_line(cluster):
     (server,) = cluster.servers
     server.stop()

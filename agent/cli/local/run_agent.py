@@ -116,14 +116,14 @@ async def _may_upgrade(config: AgentConfig, accepted_release: str) -> bool:
     from agent.server.raft.recovery import stored_level
     from agent.system.process import locked_data_dir
     from agent.upgrade.change import RELEASE
-    from agent.upgrade.outcome import record_outcome, recorded_outcome
+    from agent.upgrade.outcome import FINAL, record_outcome, recorded_outcome
     from mesh.agent_levels import PREVIOUS
 
     if config.raft_folder is None:
         return True
     if (level := stored_level(config.raft_folder)) is None:
         return accepted_release == RELEASE
-    if level > PREVIOUS.formats or (outcome := recorded_outcome(Path(config.data_dir))) == "accepted":
+    if level > PREVIOUS.formats or (outcome := recorded_outcome(Path(config.data_dir))) == FINAL:
         return True
     with locked_data_dir(config.data_dir):
         if accepted_release != RELEASE:
@@ -131,7 +131,7 @@ async def _may_upgrade(config: AgentConfig, accepted_release: str) -> bool:
 
             if not await check_before_start(config, outcome):
                 return False
-        record_outcome(Path(config.data_dir), "accepted")
+        record_outcome(Path(config.data_dir), FINAL)
     return True
 
 

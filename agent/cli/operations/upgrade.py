@@ -2,7 +2,7 @@
 
 import shlex
 import sys
-from contextlib import suppress
+from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Any, cast
 
@@ -15,7 +15,7 @@ from agent.cli.common.output import print_json, printable
 from agent.cluster.gossip.servers import SERVER_ROLE, VERSION_TAG, is_too_old
 from agent.system.net.addresses import join_address
 from agent.upgrade.change import RELEASE, Change, format_changes
-from agent.upgrade.outcome import record_outcome, recorded_outcome
+from agent.upgrade.outcome import FINAL, Outcome, record_outcome, recorded_outcome
 from mesh.agent_levels import PREVIOUS
 from mesh.errors import ConfigError, ProtocolError
 
@@ -29,7 +29,7 @@ def upgrade() -> None:
 
 
 @upgrade.command()
-@click.option("-accept", is_flag=True, help="Let this server be upgraded although the list is not empty.")
+@click.option("-accept", is_flag=True, help="Accept the entries that are listed now, for the upgrade of this server.")
 @click.option(
     "-config-dir",
     type=click.Path(path_type=Path),
@@ -46,13 +46,17 @@ def check(*, accept: bool, config_dir: Path | None, output_format: str, **_: obj
 
     The exit status is 0 if the upgrade may proceed, and 1 otherwise. The command needs a management token.
     """
-    is_settled = config_dir is not None and _is_settled(config_dir, accept=accept)
-    try:
-        changes, is_accepted = (None, True) if is_settled else _check(accept=accept)
-    except SystemExit:
-        if config_dir:
-            click.echo(f"The check could not run. To upgrade without it: {_accept_command(config_dir)}", err=True)
-        raise
+    changes: list[Change] | None = None
+    is_accepted = True
+    data_dir = config_dir and _unchecked_server(config_dir)
+    if config_dir is None or data_dir:
+        try:
+            changes, is_accepted = _check(accept=accept, is_last=config_dir is not None and not accept)
+        except SystemExit:
+            if not (accept and data_dir):
+                click.echo(_without_check(config_dir), err=True)
+                raise
+            _record(data_dir, FINAL)
     if output_format == "json":
         print_json({"Changes": msgspec.to_builtins(changes or []), "MayProceed": is_accepted or not changes})
     else:
@@ -61,39 +65,51 @@ def check(*, accept: bool, config_dir: Path | None, output_format: str, **_: obj
         raise SystemExit(1)
 
 
-def _is_settled(config_dir: Path, *, accept: bool) -> bool:
-    """Return whether the configured agent needs no check. Otherwise make its address the default of -http-addr.
-
-    This calls no agent, so it also lets an operator accept the upgrade of a server that does not respond.
-    """
+def _unchecked_server(config_dir: Path) -> Path | None:
+    """Return the configured agent's data directory if it needs the check, and make it the default of -http-addr."""
     from agent.cli.local.run_agent import read_configuration
     from agent.server.raft.recovery import stored_level
 
     try:
         config = read_configuration((config_dir,), None, (), {})
     except ConfigError:
-        return True  # the agent reports this when it starts, and checks once the files are corrected
+        return None  # the agent reports this when it starts, and checks once the files are corrected
     level = stored_level(config.raft_folder) if config.server and config.raft_folder else None
-    if level is None or level > PREVIOUS.formats:
-        return True
-    try:
-        if accept:
-            record_outcome(Path(config.data_dir), "accepted")
-        if recorded_outcome(Path(config.data_dir)) == "accepted":
-            return True
-    except ConfigError as error:
-        raise click.ClickException(str(error)) from None
+    if level is None or level > PREVIOUS.formats or _recorded(Path(config.data_dir)) == FINAL:
+        return None
     if not given_setting("http-addr") and (binds := config.client_binds("http")):
         host, port = next((bind for bind in binds if bind[0] in _REACHED_ON_LOOPBACK), binds[0])
         host = "127.0.0.1" if host in _REACHED_ON_LOOPBACK else host
         click.get_current_context().params["http_addr"] = (
             host if host.startswith("unix:") else join_address((host, port))
         )
-    return False
+    return Path(config.data_dir)
 
 
-def _check(*, accept: bool) -> tuple[list[Change] | None, bool]:
-    """Return the list, and whether it is accepted. Store the outcome for the server's start, if that runs here."""
+def _without_check(config_dir: Path | None) -> str:
+    if config_dir:
+        return f"The check could not run. To upgrade without it: {_accept_command(config_dir)}"
+    return f"A stopped server runs the check when it starts with {RELEASE}, and -accept-upgrade={RELEASE} accepts it."
+
+
+def _recorded(data_dir: Path) -> Outcome | None:
+    with suppress(ConfigError):  # another user cannot read it
+        return recorded_outcome(data_dir)
+    return None
+
+
+def _record(data_dir: Path, outcome: Outcome) -> None:
+    try:
+        record_outcome(data_dir, outcome)
+    except ConfigError as error:
+        raise click.ClickException(str(error)) from None
+
+
+def _check(*, accept: bool, is_last: bool) -> tuple[list[Change] | None, bool]:
+    """Return the list, and whether it is accepted. Store the outcome for the server's start, if that runs here.
+
+    After the last check, the server must start whatever has changed, because its old version is being replaced.
+    """
     api = connect(answer_timeout_s=_SNAPSHOT_TIMEOUT_S)
     about = cast(dict[str, Any], api.get("/v1/agent/self"))
     tags, data_dir = about["Member"]["Tags"], Path(about["DebugConfig"]["DataDir"])
@@ -107,14 +123,13 @@ def _check(*, accept: bool) -> tuple[list[Change] | None, bool]:
             f"the new version there with -accept-upgrade={RELEASE}"
         )
     changes = _changes(api, tags["dc"])
-    is_accepted = accept or changes is None
-    try:
-        is_accepted = is_accepted or (is_local_server and recorded_outcome(data_dir) == "accepted")
-        if is_local_server and (is_accepted or not changes):
-            record_outcome(data_dir, "accepted" if is_accepted else "passed")
-    except ConfigError as error:
-        if accept:  # otherwise the server repeats the check when it starts
-            api.fail(str(error))
+    outcome = (is_local_server and _recorded(data_dir)) or Outcome()
+    if accept:
+        outcome = Outcome(accepted=frozenset(change.key for change in changes or ()))
+    is_accepted = not outcome.unaccepted(changes or ())
+    if is_accepted and is_local_server:
+        with nullcontext() if accept else suppress(click.ClickException):  # the server checks again when it starts
+            _record(data_dir, FINAL if is_last or changes is None else outcome)
     return changes, is_accepted
 
 

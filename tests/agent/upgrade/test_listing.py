@@ -99,7 +99,10 @@ def test_a_dormant_route_of_an_external_host_is_listed_for_each_container_and_un
 
 def test_retries_are_listed_because_they_get_a_budget():
     rule = "{route: [{destination: {host: api}}], retries: {attempts: 3}}"
-    assert added_by(resource("VirtualService", f"{{hosts: [api], http: [{rule}]}}")) == {("rule", "calls to api")}
+    route = resource("VirtualService", f"{{hosts: [api], http: [{rule}]}}")
+    assert added_by(route) == {("rule", "calls to api")}
+    budget = resource("DestinationRule", "{host: api, trafficPolicy: {connectionPool: {http: {maxRetries: 3}}}}")
+    assert added_by(route, budget) == set()
 
 
 def test_only_a_policy_that_reads_paths_is_listed():
@@ -120,6 +123,19 @@ def test_a_mesh_wide_tcp_lists_the_services_whose_routes_need_http():
     store.config.rows[PROXY_DEFAULTS] = ConfigEntry(*PROXY_DEFAULTS, {"Config": {"protocol": "tcp"}})
     assert ("rule", "VirtualService default/added") in listed(store)
     assert ("rule", "port 8000 of web") not in listed(store)
+
+
+def test_a_mesh_wide_tcp_lists_the_ports_that_a_policy_makes_http_with_their_dormant_limits():
+    spec = "{selector: {matchLabels: {app: api}}, action: DENY, rules: [{to: [{operation: {methods: [PUT]}}]}]}"
+    store = installed(resource("AuthorizationPolicy", spec, "security"), lacks_defaults=False)
+    limit = {"RateLimits": {"InstanceLevel": {"RequestsPerSecond": 1}}}
+    store.config.rows[PROXY_DEFAULTS] = ConfigEntry(*PROXY_DEFAULTS, {"Config": {"protocol": "tcp"}})
+    store.config.rows["service-defaults", "api"] = ConfigEntry("service-defaults", "api", limit)
+    assert listed(store) >= {
+        ("denied", "port 9001 of api"),
+        ("allowed", "port 9001 of api"),
+        ("rule", "service-defaults api"),
+    }
 
 
 def test_early_workloads_lose_their_other_ports_and_an_inherited_source_address():
