@@ -123,6 +123,10 @@ class SimulatedAgent:
             requests=cluster.open_requests,
             file_token=lambda: cluster.tokens.config_file_service_registration,
             acls_enforced=lambda: cluster.acl.mode == "deny",
+            is_rejected=cluster.is_rejected,
+            has_leader=cluster.has_leader,
+            lag_s=cluster.lag_s,
+            host_token=cluster.host_token,
         )
         self.host.sidecars_wanted = trio.Event()
         self.host.supervisor._directory.remove()  # no worker ever starts
