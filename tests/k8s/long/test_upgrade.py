@@ -103,6 +103,9 @@ def callers(*, with_accounts):
     found = [idle_pod(name, labels={"app": name, **modes.get(name, {})}) for name in EXPECTED]
     found[-1]["spec"]["nodeSelector"] = SERVERS.selector
     for pod in found:
+        # Without a share of the CPU, a caller stalls between connecting and sending while Mesh's new pods start. A
+        # port that detects its protocol then closes a denied caller's connection, instead of responding with 403.
+        pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "200m"}}
         if with_accounts and pod["metadata"]["name"] in NAMED:
             pod["spec"]["serviceAccountName"] = pod["metadata"]["name"]
     return found
