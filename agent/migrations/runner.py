@@ -3,7 +3,9 @@
 import logging
 from collections.abc import Callable, Sequence
 from pathlib import Path
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from agent.system.files import replace_file, sync_folder
 from mesh.errors import ConfigError
@@ -13,7 +15,7 @@ _LOG = logging.getLogger("mesh.migrations")
 FILE: Final = "format"  # 0.9.0 and earlier wrote none, which counts as format 0
 
 
-class Step(NamedTuple):
+class Step(msgspec.Struct, frozen=True):  # positional: the owners list their steps in tables
     """A change that a folder needs to reach `format`. The steps of one release share their format.
 
     `run` must be repeatable, because a crash can interrupt it or lose the new format. It makes its changes durable

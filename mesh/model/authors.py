@@ -26,7 +26,7 @@ from mesh.names import fold
 OPERATOR_LABELS_KEY: Final = "consul-operator-labels"  # of an added sidecar: the operator's keys, separated by commas
 
 
-class Grant(msgspec.Struct, frozen=True, omit_defaults=True):
+class Grant(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     """A stored summary of the permissions of the ACL token that registered a service or check.
 
     `writes_all` is true if the token may write all services. `owners` is the set of other services (case-folded names)

@@ -61,7 +61,7 @@ def _sources(root: Path) -> dict[str, str]:
 @needs_history
 def test_every_new_record_is_a_frozen_keyword_only_struct():
     released, current = _sources(checkout(RELEASES[-1])), _sources(ROOT)
-    structs = _structs(current.values())
+    structs = _structs(released.values()) | _structs(current.values())  # a base class may be gone
     new = [
         f"{path}: {name}"
         for path, text in current.items()

@@ -35,7 +35,8 @@ from mesh.proxy.gate import COMPARED_CAUSES, CONNECTION_CAUSES
 from mesh.proxy.grpc_status import ends_with_status, is_grpc
 from mesh.proxy.hashing import RequestHash, compile_request_hash
 from mesh.proxy.host_counts import Row
-from mesh.proxy.http_exchange import UNCONFIRMED_BYTES_MAX, Exchange, Target
+from mesh.proxy.http_exchange import UNCONFIRMED_BYTES_MAX, Exchange
+from mesh.proxy.http_exchange import Target as ExchangeTarget
 from mesh.proxy.interfaces import Attempt, Channel
 from mesh.proxy.neighbour_sources import OTHER_FAMILY
 from mesh.proxy.outlier import OutlierDetector
@@ -85,7 +86,7 @@ def _may_probe(exchange: Exchange) -> bool:
     return (is_small or is_grpc(exchange.request)) and rules.after_failure("connect")
 
 
-class PooledTarget(TargetBase, Target):
+class PooledTarget(TargetBase, ExchangeTarget):
     """The endpoints of one target. `update` replaces them without affecting requests in flight.
 
     `watched` means that outcomes are reported to the ejector, the balancer or the request limit. `retry` holds the
