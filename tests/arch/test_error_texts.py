@@ -96,7 +96,6 @@ EXCEPTIONS = {
     "file.peek(len(MAGIC)).startswith(MAGIC)",
     "preamble.startswith(MAGIC)",
     # Names and paths
-    "note.startswith('spec.location:')",
     "_ORGANIZATION not in values(NameOID.ORGANIZATION_NAME)",
     "re.compile('(?:UID=([^,]{1,253}),)?OU=([^,]{1,63}),O=Mesh workload')",
     "permission.where == 'local handler'",

@@ -2,6 +2,7 @@
 
 import random
 from collections import Counter
+from dataclasses import replace
 
 import pytest
 
@@ -74,7 +75,9 @@ def test_verdicts_agree_with_istio(seed, http):
             call = random_call(rng, http=http, port=port)
             head, caller = head_of(call), ServiceRef(call.caller, call.namespace, service_account=call.account)
             verdict = policy.verdict(caller, head) if http else policy.connection(caller)
-            expected = with_intentions(outcome(policies, call), intentions, call.caller, default_allow=default_allow)
+            readings = call, replace(call, path=call.path.replace("//", "/"))  # unlike Istio, Mesh checks both
+            strictest = min((outcome(policies, one) for one in readings), key=("deny", "audit", "allow").index)
+            expected = with_intentions(strictest, intentions, call.caller, default_allow=default_allow)
             assert outcome_of(verdict) == expected, (policies, intentions, call)
             assert verdict in policy.foresee(caller, head.method, head.path)
             assert verdict in policy.possible(caller)

@@ -261,9 +261,9 @@ class AgentProcess:
         assert result["Complete"] if strict else all(node["State"] != "lagging" for node in result["Nodes"]), body
 
     def store_defaults(self) -> None:
-        """Store the settings that the test's `opposite_setting` chooses. Without that mark, nothing is written."""
+        """Store the settings that the test's `opposite_setting` chooses. `-dev` gets a production cluster's too."""
         entry = defaults_entry()
-        if entry.body["Config"] != STORED_DEFAULTS:
+        if entry.body["Config"] != STORED_DEFAULTS or "-dev" in self.flags:
             self.put("/v1/config", {"Kind": entry.kind, "Name": entry.name, **entry.body})
 
     # -- its services
