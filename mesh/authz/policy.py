@@ -26,7 +26,7 @@ from mesh.authz.rules import SourceRule, deciding_intentions
 from mesh.authz.verdict import Condition, Verdict, verdict_of
 from mesh.errors import ConfigError
 from mesh.http.head import Origin, RequestHead
-from mesh.http.readings import other_readings
+from mesh.http.readings import other_readings, path_readings
 from mesh.model.intention import WILDCARD, wildcard_for
 from mesh.model.permission import Permission
 from mesh.model.users import is_user_name, names_of
@@ -285,8 +285,17 @@ class Policy:
         """Return every verdict that is possible for a request whose headers are unknown."""
         rules = self._rules_for(source)
         decider = rules.intention
-        intended = (decider,) if isinstance(decider, Verdict) else decider.foresee(method, path)
-        return rules.with_policies((method, path), intended)
+        possible: list[Verdict] = []
+        for reading in path_readings(path):
+            intended = (decider,) if isinstance(decider, Verdict) else decider.foresee(method, reading)
+            found = rules.with_policies((method, reading), intended)
+            if not possible:
+                possible = list(found)
+            elif any(verdict.allowed for verdict in possible):  # as in `verdict`, another reading can only restrict
+                stricter = [verdict for verdict in found if not verdict.allowed or verdict.audit_denied]
+                can_pass = len(stricter) < len(found)
+                possible = [verdict for verdict in possible if can_pass or not verdict.allowed] + stricter
+        return tuple(dict.fromkeys(possible))
 
     def possible(self, source: str | ServiceRef) -> tuple[Verdict, ...]:
         """Return every verdict that some request of the caller could get."""

@@ -62,7 +62,12 @@ def other_readings(head: RequestHead) -> tuple[RequestHead, ...]:
     path = head.path
     if b"%" not in path and b";" not in path and b"//" not in path:
         return _NONE
+    return tuple([with_path(head, one) for one in path_readings(path)[1:]])
+
+
+def path_readings(path: bytes) -> list[bytes]:
+    """Return a path, followed by its other readings."""
     found = [path]
     for step in _STEPS:
         found = list(dict.fromkeys(found + [step(one) for one in found]))
-    return tuple([with_path(head, one) for one in found[1:]])
+    return found
