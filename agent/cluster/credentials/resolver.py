@@ -3,6 +3,7 @@
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from typing import Final, NamedTuple
 
 import trio
@@ -12,6 +13,7 @@ from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.follow import follow
 from agent.common.rpc.calls import PrivateKeyCall
 from agent.system.backoff import Backoff
+from agent.system.thread_limit import ThreadLimit
 from mesh.ca.key_pairs import matching_key_pem
 from mesh.errors import ConfigError, MeshError, NotFound, PermissionDenied, Refused, UnknownToken
 from mesh.gateways.certificates import entry_key, material_in, missing_problem, unusable_ca, unusable_certificate
@@ -32,7 +34,7 @@ _SELECTED_BY_APPLICATION: Final = (
     "or set the labels with `mesh service add -meta`"
 )
 
-_FILE_THREADS: Final = trio.CapacityLimiter(4)
+_FILE_THREADS: Final = ThreadLimit(4)
 
 
 @dataclass(frozen=True)
@@ -168,9 +170,7 @@ class Resolver:
             await self._wait_for_permission()
             found = Credential(problem=f"{ref} cannot be read: the file system does not respond")
             with trio.move_on_after(FILE_READ_S_MAX):
-                found = await trio.to_thread.run_sync(
-                    files.load, self._context.folders(), abandon_on_cancel=True, limiter=_FILE_THREADS
-                )
+                found = await _FILE_THREADS.run(partial(files.load, self._context.folders()))
             if found.problem:
                 self._fail(found.problem)  # certificate and key are often replaced one after the other
             else:

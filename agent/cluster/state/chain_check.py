@@ -8,10 +8,9 @@ from functools import partial
 from itertools import chain
 from typing import TypeVar
 
-import trio
-
 from agent.cluster.state.backend import Backend
 from agent.system.net.addresses import LOOPBACK
+from agent.system.thread_limit import ThreadLimit
 from mesh.authz import rule_problems, source_rules
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig, changes, require_permissive_allowed
@@ -68,7 +67,7 @@ ResultT = TypeVar("ResultT")
 _LATEST = 2**63  # higher than the index of any stored entry
 _compiler = ConfigCompiler()  # shared, so that each resource is translated once
 # One thread at a time: several would leave the event loop too little CPU time.
-_turn = trio.CapacityLimiter(1)
+_turn = ThreadLimit(1)
 # The kinds that sidecars are rendered from. They are always validated in a thread: one entry can have thousands of
 # rules.
 _ROUTING = ("service-router", "service-splitter", "service-resolver", SERVICE_TRAFFIC)
@@ -81,7 +80,7 @@ async def offload(entries: Entries, compute: Callable[[], ResultT], *, rows: int
     """Run a computation over these entries and `rows` catalog rows, in a thread if there are many."""
     if len(entries) + rows <= ENTRIES_AT_ONCE:
         return compute()
-    return await trio.to_thread.run_sync(compute, abandon_on_cancel=True, limiter=_turn)
+    return await _turn.run(compute)
 
 
 def _check_entry_served(key: Key, config: EffectiveConfig, datacenter: str) -> None:
@@ -264,7 +263,7 @@ async def check_apply(
         return notes, after, new_conflicts(before, after)
 
     try:
-        notes, after, needing_http = await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=_turn)
+        notes, after, needing_http = await _turn.run(check)
     except ConfigError as error:
         with concerning(*error.subjects):
             raise Refused(str(error)) from error
@@ -359,10 +358,10 @@ async def _check(
 
     try:
         if len(wanted) <= ENTRIES_AT_ONCE and key[0] not in _SERVED:
-            async with _turn:
+            async with _turn.limiter:
                 after, needing_http = check()
         else:
-            after, needing_http = await trio.to_thread.run_sync(check, abandon_on_cancel=True, limiter=_turn)
+            after, needing_http = await _turn.run(check)
     except ConfigError as error:
         raise Refused(str(error)) from error
     await _require_http_ports(backend, needing_http, after)

@@ -13,6 +13,7 @@ from agent.common.config.values import AcmeSettings
 from agent.server.acme.dns_solving import DnsSolving
 from agent.server.state.watches import Watches
 from agent.system.logs.repeats import OnceLog
+from agent.system.thread_limit import ThreadLimit
 from mesh.ca.key_pairs import timestamp, validity_s
 from mesh.errors import MeshError, NotFound, Refused
 from mesh.gateways.acme import schedule
@@ -69,7 +70,7 @@ NOT_INSTALLED: Final = (
 )
 
 _PREFIXES: Final = tuple(f"{kind}/" for kind in (*REQUEST_KINDS, ORDER))
-_THREADS: Final = trio.CapacityLimiter(8)
+_THREADS: Final = ThreadLimit(8)
 
 
 class CertificateIssuing:
@@ -263,7 +264,7 @@ class CertificateIssuing:
             return self._accounts[key_pem].perform(action, request, order, chain_pem, STEP_S_MAX, binding_key)
 
         with trio.move_on_after(STEP_S_MAX):
-            return await trio.to_thread.run_sync(perform, abandon_on_cancel=True, limiter=_THREADS)
+            return await _THREADS.run(perform)
         return Failed("DirectoryUnavailable", f"{request.issuer.directory}: no result within {STEP_S_MAX:g} s")
 
     async def _account_key(self, request: Request) -> str:

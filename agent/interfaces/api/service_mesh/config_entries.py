@@ -5,8 +5,6 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Final, Never, TypedDict
 
-import trio
-
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_chains, check_rules, offload
 from agent.cluster.state.intention_default import DefaultAllow
@@ -256,7 +254,7 @@ async def _read_entry(request: ApiRequest) -> ConfigEntry:
         require_write(request.rights, named.kind, named.name, None)
         return checked_config_entry(body)
 
-    return await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=LARGE_READS)
+    return await LARGE_READS.run(read)
 
 
 def _is_current(entry: ConfigEntry | None, cas_index: int | None) -> bool:

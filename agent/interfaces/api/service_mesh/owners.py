@@ -2,6 +2,7 @@
 
 import re
 from collections.abc import Sequence
+from functools import partial
 from typing import Annotated, Final, Literal, NamedTuple, TypedDict
 
 import msgspec
@@ -111,9 +112,7 @@ class OwnersApi(StateFamily):
     )
     async def _put(self, request: ApiRequest) -> ApiResponse:
         owner = _owner(request)
-        parsed = await trio.to_thread.run_sync(
-            _parse_changes, request.body, owner, abandon_on_cancel=True, limiter=LARGE_READS
-        )
+        parsed = await LARGE_READS.run(partial(_parse_changes, request.body, owner))
         results = [_result("invalid", one) if isinstance(one, str) else _result("postponed") for one in parsed]
         valid = [one for one in parsed if isinstance(one, _Change)]
         stored = await stored_by_name(self._backend(request), (one.entry.kind for one in valid))

@@ -9,6 +9,7 @@ import trio
 from agent.cluster.state.backend import Backend
 from agent.common.config.keys import WRITE_BYTES_MAX
 from agent.common.definitions.resources import Reading, read_resources
+from agent.system.thread_limit import ThreadLimit
 from mesh.errors import ConfigError, InvalidRequest, shortened
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
@@ -20,7 +21,7 @@ from mesh.traffic.graph import by_name
 
 READ_AT_ONCE_BYTES = 16 * 1024  # larger bodies are parsed in a thread
 FAULTS_MAX = 50  # the maximum number of errors in one response
-LARGE_READS: Final = trio.CapacityLimiter(1)  # threads share one core, and each read can hold hundreds of MiB
+LARGE_READS: Final = ThreadLimit(1)  # threads share one core, and each read can hold hundreds of MiB
 
 
 async def read_body(body: bytes, *, names_only: bool = False) -> Reading:
@@ -32,7 +33,7 @@ async def read_body(body: bytes, *, names_only: bool = False) -> Reading:
     try:
         if len(body) <= READ_AT_ONCE_BYTES:
             return read()
-        return await trio.to_thread.run_sync(read, abandon_on_cancel=True, limiter=LARGE_READS)
+        return await LARGE_READS.run(read)
     except ConfigError as error:
         raise InvalidRequest(str(error)) from None
 

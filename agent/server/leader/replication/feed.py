@@ -12,6 +12,7 @@ import trio
 
 from agent.common.rpc.calls import EntryBatchCall
 from agent.server.state.watches import Watches
+from agent.system.thread_limit import ThreadLimit
 from mesh.errors import NoLeader, Refused
 from mesh.model.config_entry import CLUSTER_DEFAULTS
 from mesh.model.replication import Batch, Cursor, Primary
@@ -20,7 +21,7 @@ from mesh.state.replicas import ENTRY_WATCH_KEYS
 from mesh.state.store import Store
 
 INLINE_ROWS_MAX: Final = 64  # entries, intentions and digests; more are encoded in a thread
-_THREADS: Final = trio.CapacityLimiter(1)  # several would leave the event loop too little CPU time
+_THREADS: Final = ThreadLimit(1)  # several would leave the event loop too little CPU time
 
 
 class EntryFeed:
@@ -74,7 +75,7 @@ class EntryFeed:
         intentions = sum(len(row.intentions) for row in rows.values() if row is not None)
         if len(keys) + intentions + len(call.digests) <= INLINE_ROWS_MAX:
             return fill()
-        return await trio.to_thread.run_sync(fill, abandon_on_cancel=True, limiter=_THREADS)
+        return await _THREADS.run(fill)
 
     def _cursor(self) -> Cursor:
         if self._store.entry_changes is not self._log:  # a snapshot or a backup has replaced the state

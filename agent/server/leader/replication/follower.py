@@ -14,6 +14,7 @@ from agent.common.rpc.calls import EntryBatchCall
 from agent.server.leader.replication.pause import Pause
 from agent.server.state.watches import Watches
 from agent.system.backoff import Backoff
+from agent.system.thread_limit import ThreadLimit
 from mesh.errors import DatacenterAway, MeshError, Refused
 from mesh.model.command import Command, CommandResult, EntriesApply, Rejected, ReplicationSet
 from mesh.model.intention import IntentionAction
@@ -37,7 +38,7 @@ RETRY_S_MIN, RETRY_S_MAX = 0.05, 2.0
 RESPONSE_S: Final = 8.0  # beyond the long poll; a cut link resets no connection
 COMPARISON_S: Final = 60.0
 HEARTBEAT_SLACK_S: Final = 1.0  # a heartbeat may be this late before it counts as lag
-_THREADS: Final = trio.CapacityLimiter(1)
+_THREADS: Final = ThreadLimit(1)
 
 ResultT = TypeVar("ResultT")
 
@@ -52,7 +53,7 @@ class Preview(NamedTuple):
 
 async def in_thread(compute: Callable[[], ResultT]) -> ResultT:
     """Run a comparison of entries without blocking the event loop."""
-    return await trio.to_thread.run_sync(compute, abandon_on_cancel=True, limiter=_THREADS)
+    return await _THREADS.run(compute)
 
 
 class EntryFollower:
