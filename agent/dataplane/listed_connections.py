@@ -23,7 +23,7 @@ from agent.dataplane.upstream.endpoint import Endpoint
 from mesh.http.head import RequestHead
 from mesh.jwt.tokens import InvalidJwt
 from mesh.model.claims import claims_for
-from mesh.model.owners import AUDITED
+from mesh.model.envoy_rules import AUDITED
 from mesh.model.users import UserRef
 from mesh.names import OtherHostRef
 from mesh.proxy.http_exchange import Exchange

@@ -30,6 +30,7 @@ from agent.dataplane.io.reactor import Reactor, Timer
 from agent.dataplane.io.resolver import Names, is_ip
 from agent.dataplane.listed_connections import ListedConnections
 from agent.dataplane.outdated import find_outdated
+from agent.dataplane.own_health import OwnHealths
 from agent.dataplane.telemetry.access_log import AccessLog, AccessLogs, log_context
 from agent.dataplane.telemetry.collection import examples_of, samples_of
 from agent.dataplane.telemetry.filtered_logs import combined_log
@@ -129,6 +130,7 @@ class Tables:
         self._namespaces = Namespaces(reactor, self._namespace_removed)
         self._identities = Identities()
         self._local = LocalCalls(reactor, self._listeners)
+        self.own_healths = OwnHealths(reactor.agent)
         self._builder = AcceptorBuilder(
             reactor,
             rng,
@@ -187,6 +189,7 @@ class Tables:
             self._namespaces.configure(config.netns_broker, used)
         self._listeners.commit(opened, change.closed)
         self._local.update(change.before, change.after)
+        self.own_healths.update(change.before, change.after)
         if not all(map(is_ip, _dialed_addresses(change.after) ^ _dialed_addresses(change.before))):
             self.names.want(_dialed_addresses(config.sidecars))
         # Every listener needs a new tracer, and perhaps a new collector for its logs.
@@ -506,6 +509,8 @@ class Tables:
             stats.istio = IstioStats(reporter, self._istio, is_inbound=stats.inbound)
         target = acceptor.target
         target.may_probe = not item.sidecar.workload_slot
+        if isinstance(item.listener, InboundListener):
+            target.confirmer = self.own_healths.confirmers.get(item.sidecar.proxy_id)
         if target.hold is None and item.hold is not None:
             target.hold = Hold(self._reactor, item.sidecar.service)
         if target.hold is not None and isinstance(item.listener, InboundListener):

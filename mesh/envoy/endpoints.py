@@ -61,7 +61,7 @@ def _endpoint(one: EndpointConfig, host_name: str | None, *, skips_checks: bool)
         endpoint["health_check_config"] = {"disable_active_health_check": True}
     rendered: Json = {
         "endpoint": endpoint,
-        "health_status": "HEALTHY" if one.healthy else "UNHEALTHY",
+        "health_status": "HEALTHY" if one.healthy and not one.is_guess else "UNHEALTHY",  # Envoy sends no condition
         "load_balancing_weight": one.weight,
     }
     if one.spiffe_id:

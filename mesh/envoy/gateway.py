@@ -188,8 +188,6 @@ class _Chains:
 def _by_server_name(target: TargetConfig) -> Mapping[str, TargetConfig]:
     """Return a mesh gateway's target under each of its names, and each named instance as a target of its own."""
     instances = {
-        one.server_name: replace(target, endpoints=(replace(one, rank="healthy"),))
-        for one in target.endpoints
-        if one.server_name
+        one.server_name: replace(target, endpoints=(one.as_dialed(),)) for one in target.endpoints if one.server_name
     }
     return dict.fromkeys(target.server_names, target) | instances

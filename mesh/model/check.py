@@ -9,6 +9,11 @@ from mesh.model.catalog import Node, Service
 from mesh.names import fold
 
 CheckStatus = Literal["passing", "warning", "critical"]
+# Why a check is critical, where that changes which calls its instance gets (`mesh.model.last_resort`). Otherwise "".
+CheckCause = Literal[
+    "", "maintenance", "port_closed", "unreported", "starting", "unhealthy_container", "stopping", "not_ready",
+    "terminating",
+]  # fmt: skip
 
 SERF_HEALTH_ID = "serfHealth"
 SERF_HEALTH_NAME = "Serf Health Status"
@@ -144,6 +149,8 @@ class Check(msgspec.Struct, frozen=True, gc=False):
     create_index: int = 0
     modify_index: int = 0
     gateway: GatewayReport | None = None  # only an agent sets it
+    cause: CheckCause | None = None  # likewise
+    is_repeatable: bool = False  # a worker can follow it while its agent is down; likewise
 
 
 def worst_status(checks: Iterable[Check]) -> CheckStatus:

@@ -3,31 +3,35 @@
 | Rank | Cause | Standby | Last resort | Panic mode |
 |---|---|---|---|---|
 | `healthy` | Its checks pass | | | |
-| `silent` | Only its agent does not respond to gossip | yes | yes | yes |
+| `silent` | Its agent does not respond to gossip, and its sidecar follows its checks | yes | yes | yes |
 | `doubtful` | Only its port check fails, or its failure may have ended unnoticed | yes | | yes |
 | `starting` | A container's HEALTHCHECK does not pass | | yes | yes |
 | `terminating` | Its pod is terminating, and still serves | | yes | |
 | `stopping` | A container or unit stops or restarts, and its sidecar may hold calls | | yes, last | |
-| `failing` | Another check fails | | | yes |
+| `failing` | Another check fails, or nobody can run its checks | | | yes |
 | `unready` | Its pod is not ready | | | |
 | `withdrawn` | Maintenance, a weight of 0, no port, or no mesh gateway that leads to it | | | |
 
 A standby gets calls while the healthy instances are in trouble (`mesh.proxy.failover`), and a silent one also keeps its
 hashed calls. While a target has no healthy instance, the renderer promotes its last resorts to the rank `last_resort`.
 
-Workers outlive their agent, so a silent instance may still serve. Its host may also be dead, so it comes after every
-healthy instance, in any locality and in any failover target. A low priority would not do that: part of the load spills
-to the next priority as soon as a few instances are unhealthy or ejected.
+Workers outlive their agent, so a silent instance may still serve. Its last results then show nothing, because a check
+can state a role that has since moved. The caller does not guess: the instance's own sidecar decides on each such call
+(`mesh.proxy.confirmation`). Its host may also be dead, so it comes after every healthy instance, in any locality and in
+any failover target. A low priority would not do that: part of the load spills to the next priority as soon as a few
+instances are unhealthy or ejected.
 
 A host that reaches no server cannot learn that an instance on another host has recovered. Such an instance is then
-doubtful, and a last resort after all others, unless it is withdrawn.
+doubtful, and a last resort after all others, if its sidecar can decide (`mesh.proxyconfig.standbys`).
 
 Only connections with mTLS use a standby or a last resort, because another machine may have a dead host's address.
 """
 
 from typing import Final, Literal
 
+from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.check import SERF_HEALTH_ID, SERVICE_MAINTENANCE_NAME, Check, ServiceHealth
+from mesh.model.envoy_rules import ENVOY_RULES_KEY
 from mesh.model.host_workloads import READY_CHECK_NAMES
 from mesh.model.kubernetes_services import NOT_READY, STILL_SERVING, is_from_kubernetes
 from mesh.model.reserved import maintenance_target
@@ -68,15 +72,33 @@ def rank_of(row: ServiceHealth, *, only_passing: bool = False) -> Rank:
     is_unready = bool(own) and (is_from_kubernetes(row.service) or not marks.isdisjoint((NOT_READY, STILL_SERVING)))
     if warns and (only_passing or not weights.warning):
         return "unready" if is_unready else "failing"
+    if not has_agent:
+        return "unready" if is_unready else "silent" if _may_serve_alone(row, has_failed=bool(own)) else "failing"
     if not own:
-        return "healthy" if has_agent else "silent"
+        return "healthy"
     if marks == {STOPPING}:
-        return "stopping" if has_agent else "terminating"  # only its agent could report the end of a restart
+        return "stopping"
     if marks <= {STARTING, STOPPING}:
         return "starting"
     if is_unready:
-        return "terminating" if has_agent and marks == {STILL_SERVING} else "unready"
+        return "terminating" if marks == {STILL_SERVING} else "unready"
     return "doubtful" if marks == {PORT_CLOSED} else "failing"
+
+
+def confirms_calls(row: ServiceHealth) -> bool:
+    """Return whether an instance's sidecar decides on calls with a condition. Envoy and those of PREVIOUS do not."""
+    is_typed = any(check.cause is not None for check in row.checks)
+    return is_typed and row.service.kind == SIDECAR_KIND and ENVOY_RULES_KEY not in row.service.meta
+
+
+def _may_serve_alone(row: ServiceHealth, *, has_failed: bool) -> bool:
+    """Return whether callers may try an instance whose agent is silent."""
+    if confirms_calls(row):
+        return all(check.is_repeatable for check in row.checks if not _shows_silence(check))
+    # A gateway has no role. An agent of PREVIOUS must be able to stop for its upgrade without an outage.
+    is_gateway = row.service.kind not in ("", SIDECAR_KIND)
+    is_previous = row.service.kind == SIDECAR_KIND and all(check.cause is None for check in row.checks)
+    return not has_failed and (is_gateway or (is_previous and ENVOY_RULES_KEY not in row.service.meta))
 
 
 def has_warning(row: ServiceHealth) -> bool:
@@ -85,7 +107,7 @@ def has_warning(row: ServiceHealth) -> bool:
 
 
 def is_silent(row: ServiceHealth) -> bool:
-    """Return whether an instance is critical only because its agent does not respond to gossip."""
+    """Return whether an instance may still get calls, although its agent does not respond to gossip."""
     return rank_of(row) == "silent"
 
 

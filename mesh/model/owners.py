@@ -15,10 +15,6 @@ from mesh.proxy_settings import SETTINGS, ProxySettings
 Owner = Literal["worker", "external"]
 OWNERS: Final[tuple[Owner, ...]] = get_args(Owner)
 OWNER: Final = ProxySettings.owner.key
-# The metadata with a digest of an Envoy's authorization rules, or AUDITED. Envoy applies new rules only to new
-# connections, so its callers replace theirs when the digest changes.
-ENVOY_RULES_KEY: Final = "mesh-envoy-rules"
-AUDITED: Final = "audit"
 _SIMILARITY_MIN: Final = 0.82  # two swapped letters in "worker"
 _NOMAD_ID_PREFIX: Final = "_nomad-task-"  # a sidecar with its own `meta` does not inherit `external-source`
 

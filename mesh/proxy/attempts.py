@@ -25,6 +25,7 @@ from mesh.http.head import RequestHead, ResponseHead
 from mesh.http.receive_response import IN_HTTP2
 from mesh.http2.receiver import IN_HTTP1
 from mesh.proxy.app_unreachable import BUSY, FULL, LOST, UNREACHED
+from mesh.proxy.confirmation import CONDITION_HEADER
 from mesh.proxy.exchange_states import ATTEMPT_SUCCESSORS, AWAITING_STATUS, BACKING_OFF, CONNECTING, IDLE, SENT
 from mesh.proxy.grpc_status import ends_with_status, is_grpc
 from mesh.proxy.interfaces import Attempt, Channel, Clock, Timer
@@ -200,6 +201,8 @@ class UpstreamAttempt(Attempt):
         head = parent.head_to_send()
         if parent.retry_state is not None and parent.retry_state.is_resent and self.to_sidecar:
             head = head.with_headers((*head.headers, NO_RESEND))
+        if self.condition:
+            head = head.with_headers((*head.headers, (CONDITION_HEADER, self.condition.encode())))
         try:
             encoded = channel.codec.send_request(head)
         except ProtocolError:

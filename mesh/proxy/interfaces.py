@@ -60,9 +60,9 @@ class Attempt(ABC):
     """One attempt of a request, as its endpoint and channel see it: the exchange itself, or a hedged attempt."""
 
     __slots__ = (
-        "binds", "chosen", "cut_status", "dialing", "done", "endpoint", "endpoint_host", "has_login", "imported",
-        "is_connected", "moves", "multiplexes", "outcome_bytes", "pinned", "probe", "resends_safe_only", "resets",
-        "to_sidecar",
+        "binds", "chosen", "condition", "cut_status", "dialing", "done", "endpoint", "endpoint_host", "has_login",
+        "imported", "is_connected", "moves", "multiplexes", "outcome_bytes", "pinned", "probe", "resends_safe_only",
+        "resets", "to_sidecar",
     )  # fmt: skip
 
     def __init__(self) -> None:
@@ -71,6 +71,7 @@ class Attempt(ABC):
         self.chosen: object | None = None  # the most recent endpoint, also after the attempt has ended
         self.endpoint_host = ""  # of that endpoint
         self.imported = ""  # the label of that endpoint's service, if it is in another cluster
+        self.condition = ""  # for that endpoint's sidecar; see `mesh.proxy.confirmation`
         self.done = False
         self.multiplexes = False  # it may share a connection with other HTTP/1.1 requests; the target sets it
         self.has_login = False  # its connection must serve no other client (`mesh.proxy.connection_auth`); likewise

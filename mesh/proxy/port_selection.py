@@ -9,7 +9,8 @@ announces HTTP/1 to a sidecar that detects protocols, which then does not connec
 `mesh-mux` and `mesh-mux~<port>` announce HTTP/1 too, and allow the caller to multiplex it. `mesh-bound` and
 `mesh-bound~<port>` announce HTTP/1 on a connection that belongs to one client (`mesh.proxy.connection_auth`).
 `mesh-relay` and `mesh-relay~<port>` announce TCP relays, which reuse the connection (`mesh.proxy.relay_framing`) and
-begin with a status (`mesh.proxy.app_unreachable`).
+begin with a status (`mesh.proxy.app_unreachable`). Under `mesh-relay-if` and `mesh-relay-if~<port>`, the caller also
+begins each relay with its condition (`mesh.proxy.confirmation`).
 """
 
 from collections.abc import Iterable
@@ -23,6 +24,7 @@ _PORT_WITH_HTTP1: Final = "h1~"
 _MULTIPLEXING: Final = "mesh-mux"
 _BINDING: Final = "mesh-bound"
 _RELAY: Final = "mesh-relay"
+_CONDITIONAL_RELAY: Final = "mesh-relay-if"
 _HTTP: Final = ("h2", "http/1.1")
 
 
@@ -54,6 +56,16 @@ def binding_protocol(port_name: str) -> str:
 def relay_protocol(port_name: str) -> str:
     """Return the protocol with which sidecars agree that a connection carries TCP relays in frames."""
     return f"{_RELAY}~{port_label(port_name)}" if port_name else _RELAY
+
+
+def conditional_relay_protocol(port_name: str) -> str:
+    """Return the `relay_protocol` under which each relay begins with a condition, which may be empty."""
+    return f"{_CONDITIONAL_RELAY}~{port_label(port_name)}" if port_name else _CONDITIONAL_RELAY
+
+
+def relay_protocols(port_name: str) -> tuple[str, ...]:
+    """Return both protocols for TCP relays, preferred first."""
+    return conditional_relay_protocol(port_name), relay_protocol(port_name)
 
 
 def announcing_protocols(port_name: str, *, http2: bool) -> tuple[str, ...]:
@@ -89,6 +101,11 @@ def selects_binding(protocol: str | None) -> bool:
 def selects_relay(protocol: str | None) -> bool:
     """Return True if the protocol that a handshake selected is a `relay_protocol`."""
     return protocol is not None and protocol.startswith(_RELAY)
+
+
+def selects_conditions(protocol: str | None) -> bool:
+    """Return True if the protocol that a handshake selected is a `conditional_relay_protocol`."""
+    return protocol is not None and protocol.startswith(_CONDITIONAL_RELAY)
 
 
 def selects_http2(protocol: str | None) -> bool:

@@ -94,6 +94,7 @@ NOT_HTTP2 = _wrong_protocol_reply(
 NO_GRPC = _wrong_protocol_reply(b"the application speaks HTTP/1.1 only, but gRPC needs HTTP/2")
 CONNECT_FAILED = _reset("UF", "remote connection failure", unreached=True)
 CONNECT_TIMED_OUT = _reset("UF", "connection timeout", unreached=True)
+DECLINED = Reply(503, b"the instance's checks or role exclude the call", "UH", (), "instance_declined", unreached=True)
 APPLICATION_BUSY = _reset("UF", "connection timeout", headers=(BUSY,), unreached=True)
 TIMED_OUT = Reply(504, b"upstream request timeout", "UT", (), "response_timeout", grpc_status=DEADLINE_EXCEEDED)
 TRY_TIMED_OUT = Reply(

@@ -25,6 +25,7 @@ from mesh.model.egress import UNROUTED, EgressMode, RoutedPorts
 from mesh.model.last_resort import IN_USE, STANDBYS, Rank
 from mesh.model.users import UserLogin
 from mesh.proxy.collector import Collector, Resource, proxy_resource
+from mesh.proxy.confirmation import OwnHealth
 from mesh.proxy.istio_metrics import Reporter
 from mesh.proxy.metric_overrides import MetricOverride
 from mesh.proxy.trace_context import TraceForm
@@ -78,8 +79,10 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     is_stopping: bool = False  # or restarting, so its sidecar may hold calls
     handshake: str = ""  # or `delayed` or `refused` meanwhile; read by the agent
     tags: tuple[str, ...] = ()  # only those that name its workload or version
-    envoy_rules: str = ""  # see `mesh.model.owners.ENVOY_RULES_KEY`
+    envoy_rules: str = ""  # see `mesh.model.envoy_rules`
     denies_caller: bool = False  # known only of an Envoy
+    condition: str = ""  # if its sidecar can decide on one; see `mesh.proxy.confirmation`
+    is_guess: bool = False  # it has its rank only because its health is unknown
 
     @property
     def healthy(self) -> bool:
@@ -90,6 +93,10 @@ class EndpointConfig(msgspec.Struct, frozen=True):
     def doubtful(self) -> bool:
         """True if it is not healthy, but next in the order of `mesh.proxy.failover`."""
         return self.rank in STANDBYS
+
+    def as_dialed(self) -> "EndpointConfig":
+        """Return the endpoint for a caller that has chosen it, healthy or not."""
+        return msgspec.structs.replace(self, rank="healthy", condition="", is_guess=False)
 
 
 class LimitsConfig(msgspec.Struct, frozen=True):
@@ -213,6 +220,8 @@ class TargetConfig(msgspec.Struct, frozen=True):
     throttles_retries: bool = False  # nobody has set a retry budget
     inbound_requests_max: int = 0  # the `requests_max` of an application's listener
     movable: Movable | None = None  # its only endpoint was dialed
+    has_healthy_elsewhere: bool = False  # than on the host of that endpoint, among the instances of its service
+    is_outdated: bool = False  # its host reaches no server, so even a healthy endpoint may have failed
 
 
 def is_exposed(target: TargetConfig) -> bool:
@@ -577,6 +586,7 @@ class SidecarConfig(msgspec.Struct, frozen=True, dict=True, omit_defaults=True):
     routed_ports: RoutedPorts = UNROUTED  # of a container or unit; read by the agent
     otlp_name: str = ""  # replaces `service` in spans and logs
     former_captured: tuple[tuple[str, int, float], ...] = ()  # see `with_former_captured`
+    own_health: OwnHealth | None = None  # of the instance behind `inbound`
 
     @property
     def access_logs(self) -> tuple[AccessLogConfig, ...]:

@@ -52,7 +52,7 @@ class _Target(TargetEndpoints):
     def for_instance(self, row: ServiceHealth, listener: OutboundListener, peers: PeerGroups | None) -> TargetConfig:
         if dialed := self._dialed(endpoint_id(row)):
             whole = replace(self.whole, movable=peers and peers.movable(row, listener, self))
-            return replace(whole, endpoints=(replace(dialed, rank="healthy"),), outlier=None)
+            return replace(whole, endpoints=(dialed.as_dialed(),), outlier=None)
         return replace(self.config, endpoints=tuple(islice(self._rotation, min(len(self._preferred), self._share))))
 
 

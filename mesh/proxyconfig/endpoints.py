@@ -8,9 +8,9 @@ from msgspec.structs import replace
 from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.check import ServiceHealth
+from mesh.model.envoy_rules import ENVOY_RULES_KEY
 from mesh.model.kubernetes_services import LOCALITY_KEY
 from mesh.model.last_resort import LAST_RESORTS, RUNNING_LAST_RESORTS, STANDBYS, has_warning, rank_of
-from mesh.model.owners import ENVOY_RULES_KEY
 from mesh.model.workload_ports import only_calls
 from mesh.proxy.external_match import is_ip_address
 from mesh.proxy.istio_metrics.edges import naming_tags
@@ -21,13 +21,13 @@ LOOPBACK = "127.0.0.1"
 _ADDRESS_CHARACTERS_MAX = 64  # IPv6 with the name of an interface
 
 _is_ip_address = lru_cache(maxsize=1 << 14)(is_ip_address)  # one changed endpoint renders all of them again
-_filter_of = lru_cache(maxsize=1024)(Filter)  # most services use the same few subset filters
+filter_of = lru_cache(maxsize=1024)(Filter)  # most services use the same few subset filters
 
 
 def matching_instances(rows: Sequence[ServiceHealth], expression: str, datacenter: str) -> list[ServiceHealth]:
     """Return the instances that a subset's filter selects. Raise ConfigError if it cannot be applied."""
     try:
-        wanted = _filter_of(expression) if expression else None
+        wanted = filter_of(expression) if expression else None
         return [row for row in rows if wanted is None or wanted.matches(_filterable_row(row, datacenter))]
     except InvalidRequest as error:
         raise ConfigError(str(error)) from None
@@ -65,6 +65,11 @@ def endpoint_of(
     )
 
 
+def without_silent(endpoint: EndpointConfig) -> EndpointConfig:
+    """Return an endpoint that gets no calls if its agent is silent."""
+    return replace(endpoint, rank="failing") if endpoint.rank == "silent" else endpoint
+
+
 def _any_healthy(endpoints: Iterable[EndpointConfig]) -> bool:
     return any(endpoint.healthy for endpoint in endpoints)
 
@@ -83,7 +88,11 @@ def with_last_resorts(
     is_restarting = any(endpoint.rank == "stopping" for endpoint in endpoints)
     for ranks in (RUNNING_LAST_RESORTS, LAST_RESORTS) if is_restarting else (LAST_RESORTS,):
         endpoints = tuple(
-            replace(endpoint, rank="doubtful" if endpoint.id in closed else "last_resort")
+            replace(
+                endpoint,
+                rank="doubtful" if endpoint.id in closed else "last_resort",
+                is_guess=endpoint.rank == "silent",
+            )
             if endpoint.rank in ranks
             else endpoint
             for endpoint in endpoints

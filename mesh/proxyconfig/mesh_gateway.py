@@ -50,7 +50,14 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
 )
 from mesh.proxy_settings import ProxySettings
-from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_id, endpoint_of, matching_instances, with_last_resorts
+from mesh.proxyconfig.endpoints import (
+    LOOPBACK,
+    endpoint_id,
+    endpoint_of,
+    matching_instances,
+    with_last_resorts,
+    without_silent,
+)
 from mesh.proxyconfig.forwarding import accepts_users
 from mesh.proxyconfig.gateway_port import registered_port_listeners
 from mesh.proxyconfig.inbound import public_address
@@ -222,8 +229,12 @@ def _address_of(row: ServiceHealth) -> str:
 
 
 def _endpoints(rows: Sequence[ServiceHealth], *, only_passing: bool = False) -> tuple[EndpointConfig, ...]:
-    """Return an endpoint for each row. If none is healthy, those of last resort are promoted."""
-    endpoints = (endpoint_of(row, _address_of(row), 0, only_passing=only_passing, has_mtls=True) for row in rows)
+    """Return an endpoint for each row. If none is healthy, those of last resort are promoted.
+
+    A gateway cannot add a condition to a connection that it does not decrypt, so a silent instance gets no calls.
+    """
+    ranked = (endpoint_of(row, _address_of(row), 0, only_passing=only_passing, has_mtls=True) for row in rows)
+    endpoints = map(without_silent, ranked)
     return with_last_resorts(tuple(replace(endpoint, locality="", metadata=(), tags=()) for endpoint in endpoints))
 
 

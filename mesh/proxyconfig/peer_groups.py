@@ -214,7 +214,7 @@ def with_probe_target(
     if (listener.protocol != "http" and not listener.detects) or all(of_target == own for of_target in ids):
         return listener
     target = unrouted()
-    endpoints = tuple(replace(endpoint, rank="healthy") for endpoint in target.endpoints if endpoint.id in own)
+    endpoints = tuple(endpoint.as_dialed() for endpoint in target.endpoints if endpoint.id in own)
     pinned = replace(target, name=f"{_PROBED_SUBSET}.{target.name}", endpoints=endpoints, outlier=None)
     return replace(listener, probe_target=pinned) if endpoints and not pinned.plain else listener
 

@@ -24,6 +24,7 @@ from mesh.proxy.server_names import is_server_name
 from mesh.proxy.sidecar_config import VIA, EndpointConfig
 from mesh.proxyconfig.endpoints import endpoint_of, ip_address
 from mesh.proxyconfig.server_names import instance_server_name, service_server_name
+from mesh.proxyconfig.standbys import with_condition, without_condition
 from mesh.traffic.chain import Instances
 
 GATEWAYS_PER_INSTANCE = 2  # one may fail; more would multiply the endpoints and their connections
@@ -124,6 +125,7 @@ class RemoteGroup:
         if not group.is_peer:  # a peer exports the node port as the address, which is validated
             row = at_node_port(row)
         own = endpoint_of(row, "", priority, only_passing=group.only_passing, has_mtls=True)
+        own = without_condition(own) if group.is_peer else with_condition(own, row, group, group.elsewhere)
         own = replace(own, id=remote_label(own.id, group.origin), weight=min(own.weight, WEIGHT_MAX))
         own = replace(own, spiffe_id=self.spiffe_id, imported=group.label)
         if group.is_peer:  # a peer's metadata could fill the message that configures the workers

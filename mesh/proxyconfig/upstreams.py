@@ -1,6 +1,6 @@
 """Rendering of one upstream's listener: the routes of its discovery chain, their targets, and the endpoints."""
 
-from collections.abc import Iterator, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 
@@ -14,11 +14,10 @@ from mesh.model.catalog import TERMINATING_KIND, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import split_label, upstream_label
+from mesh.model.envoy_rules import AUDITED
 from mesh.model.host_workloads import CLOSED_PORTS_KEY, HANDSHAKES_KEY
 from mesh.model.kubernetes_services import is_unmeshed
-from mesh.model.last_resort import IN_USE, STANDBYS
 from mesh.model.node_ports import at_node_port
-from mesh.model.owners import AUDITED
 from mesh.model.port_lists import parse_handshakes, parse_ports
 from mesh.model.ports import AUTO
 from mesh.model.workload_ports import declares_no_port, is_identity_only, only_calls
@@ -53,6 +52,7 @@ from mesh.proxyconfig.port_routes import ChainPorts, PortRoutes, PortTarget
 from mesh.proxyconfig.remote_endpoints import RemoteGroup, Remotes
 from mesh.proxyconfig.server_names import service_server_name
 from mesh.proxyconfig.service_routing import with_service_routing
+from mesh.proxyconfig.standbys import as_outdated, declares_tcp, with_condition, without_condition
 from mesh.proxyconfig.undeclared_ports import undeclared_target
 from mesh.resources.names import meta_namespace
 from mesh.traffic.chain import Chain, ChainTarget, Instances
@@ -345,7 +345,7 @@ class UpstreamRender:
             )
         dialed = at_node_port(row, self._here.pod_network)
         endpoint = endpoint_of(dialed, address if dialed is row else dialed.service.address, 0, only_passing=False)
-        return replace(self._workload_targets[port], endpoints=(replace(endpoint, rank="healthy"),))
+        return replace(self._workload_targets[port], endpoints=(endpoint.as_dialed(),))
 
     def _unmeshed_endpoints(self, at_port: PortTarget) -> tuple[EndpointConfig, ...] | None:
         """Return the endpoints of a Kubernetes Service outside the mesh, or None for any other target.
@@ -372,7 +372,7 @@ class UpstreamRender:
             if is_server_name(address := row.service.address or row.node.address)
             and 1 <= (port := port_of(row.service, at_port.port.numbers)) <= 65535
         )
-        return with_last_resorts(endpoints) if has_mtls else endpoints
+        return with_last_resorts(tuple(map(without_condition, endpoints))) if has_mtls else endpoints
 
     def _mesh_target(self, at_port: PortTarget, protocol: str) -> TargetConfig:
         here, target, port = self._here, at_port.target, at_port.port
@@ -392,7 +392,13 @@ class UpstreamRender:
         first = target.instances[0]
         distribution, locality = self._distribution(at_port), "" if self._ignores_locality else here.locality
         self.has_locality_policy |= bool(distribution or _pairs(policy))
-        endpoints = self._endpoints(target, port, groups, distribution)
+        balancing = policy.load_balancing or LoadBalancing()
+        endpoints = self._endpoints(target, port, groups, distribution, protocol)
+        # With a panic threshold, the user has chosen to call instances whose checks fail.
+        is_outdated = here.cut_off_node is not None and not balancing.panic_threshold
+        if here.cut_off_node is not None and is_outdated:
+            has_others = has_healthy(distribution, here.locality, endpoints)
+            endpoints = tuple(as_outdated(endpoints, here.cut_off_node, has_others=has_others))
         has_limits, timeout_s = self._has_consul_defaults(port), here.response_timeout_s
         if timeout_s is None:
             timeout_s = REQUEST_TIMEOUT_S if has_limits else 0.0
@@ -415,7 +421,7 @@ class UpstreamRender:
             until_head=not target.request_timeout_s,
             has_mesh_timeout=bool(here.response_timeout_s) and not target.request_timeout_s,
             limits=_limits(policy.limits, LimitsConfig() if has_limits else _unlimited(here)),
-            load_balancing=policy.load_balancing or LoadBalancing(),
+            load_balancing=balancing,
             outlier=policy.outlier,
             probation=policy.probation,
             avoids_unhealthy=here.avoids_unhealthy,
@@ -428,6 +434,7 @@ class UpstreamRender:
             detects=detects,
             no_idle_timeout=not has_limits,
             is_relayed=may_carry_http(protocol) and not may_carry_http(self.ports.protocol(port)),
+            is_outdated=is_outdated,
         )
 
     def _has_consul_defaults(self, port: Port) -> bool:
@@ -450,7 +457,7 @@ class UpstreamRender:
         return str(service_spiffe_id(self._here.trust_domain, self._here.datacenter, service))
 
     def _endpoints(
-        self, target: ChainTarget, port: Port, groups: Sequence[RemoteGroup | None], rules: Distribution
+        self, target: ChainTarget, port: Port, groups: Sequence[RemoteGroup | None], rules: Distribution, protocol: str
     ) -> tuple[EndpointConfig, ...]:
         """Return the endpoints of a target. If none is healthy, those of last resort are promoted."""
         is_served, own_node = partial(has_healthy, rules, self._here.locality), self._here.cut_off_node
@@ -461,6 +468,10 @@ class UpstreamRender:
             groups = [RemoteGroup(one, remotes, mode) if one.elsewhere else None for one in target.instances]
             endpoints, warnings = self._endpoints_of(target, port, groups, selected)
         self._warnings += warnings
+        if may_carry_http(protocol):  # a sidecar that relays requests would not see their condition
+            is_tcp = not may_carry_http(self.ports.protocol(port))
+            relaying = {endpoint_id(row) for rows in selected for row in rows if declares_tcp(row)}
+            endpoints = tuple(without_condition(one) if is_tcp or one.id in relaying else one for one in endpoints)
         if not is_served(endpoints):
             local = {endpoint_id(row): row for rows in selected for row in rows}
             closed = {key for key, row in local.items() if _is_closed(row, port)}
@@ -468,9 +479,7 @@ class UpstreamRender:
             followed = {key: row for key, row in local.items() if own_node in (None, row.node.node)}
             endpoints = tuple(_with_hold(endpoint, followed.get(endpoint.id), port) for endpoint in endpoints)
             endpoints = with_last_resorts(endpoints, is_served, closed)
-        if own_node is None:
-            return endpoints
-        return tuple(_as_outdated(endpoints, own_node, has_others=is_served(endpoints)))
+        return endpoints
 
     def _endpoints_of(
         self,
@@ -503,12 +512,13 @@ class UpstreamRender:
                     strange += 1  # resolving a host name would block all other traffic
                     continue
                 endpoint = endpoint_of(row, address, priority, only_passing=instances.only_passing, has_mtls=True)
+                endpoint = with_condition(endpoint, row, instances, self._here.datacenter)
                 if self._here.own_host is not None and self._here.own_host.serves(row):
                     endpoint = replace(endpoint, is_on_host=True)
                 if endpoint.envoy_rules not in ("", AUDITED) and self._is_denied(instances.service):
                     endpoint = replace(endpoint, denies_caller=True)
                 if _is_closed(row, port) and endpoint.rank in ("healthy", "silent"):
-                    endpoint = replace(endpoint, rank="doubtful")
+                    endpoint = replace(endpoint, rank="doubtful", is_guess=endpoint.rank == "silent")
                 if row.service.kind == TERMINATING_KIND and not _is_named_by(target, instances):
                     if instances.filter:
                         continue  # the gateway would need the subset's name, which a failover group lacks
@@ -589,19 +599,6 @@ def _with_hold(endpoint: EndpointConfig, row: ServiceHealth | None, port: Port) 
         return endpoint
     handshakes = parse_handshakes(row.service.meta.get(HANDSHAKES_KEY, ""))
     return replace(endpoint, is_stopping=True, handshake=handshakes.get(port.number_on(row.service), ""))
-
-
-def _as_outdated(endpoints: Sequence[EndpointConfig], own_node: str, *, has_others: bool) -> Iterator[EndpointConfig]:
-    """Raise the rank of the endpoints whose failure may have ended while the caller's host was cut off.
-
-    Those of other clusters keep theirs, because a peer may not report whether the cause is maintenance.
-    """
-    for endpoint in endpoints:
-        is_current = endpoint.imported or endpoint.id.startswith(f"{own_node}/")
-        if is_current or endpoint.rank in (*IN_USE, "withdrawn") or (has_others and endpoint.rank in STANDBYS):
-            yield endpoint
-        else:
-            yield replace(endpoint, rank="doubtful" if has_others else "last_resort")
 
 
 def _is_named_by(target: ChainTarget, instances: Instances) -> bool:

@@ -346,7 +346,7 @@ def _direct_listeners(name: str, render: UpstreamRender, rows: Sequence[ServiceH
         target = render.whole_target(PortTarget(whole, at_port, tuple(by_endpoint.values())), "tcp")
         for endpoint in target.endpoints:
             if endpoint.id in by_endpoint:  # healthy or not: a caller that dials one instance wants no other
-                alone = replace(target, endpoints=(replace(endpoint, rank="healthy"),))
+                alone = replace(target, endpoints=(endpoint.as_dialed(),))
                 yield _instance_listener(pods[endpoint.id] or endpoint.address, by_endpoint[endpoint.id], alone, name)
 
 

@@ -20,8 +20,8 @@ from mesh.errors import InvalidField
 from mesh.model.authors import OPERATOR_LABELS_KEY
 from mesh.model.destinations import remote_label, split_label
 from mesh.model.discovered import APPLICATION_LABELS_KEY, DISCOVERED_KEY
+from mesh.model.envoy_rules import ENVOY_RULES_KEY
 from mesh.model.host_workloads import NAME_KEY, OPEN_PORTS_KEY, PROJECT_KEY
-from mesh.model.owners import ENVOY_RULES_KEY
 from mesh.model.workload_identity import DENIED_NAMESPACE_KEY
 from mesh.names import ServiceRef, fold, qualified_name, short_name, split_qualified_name
 from mesh.traffic.external_hosts import canonical_host, host_label, is_host_name

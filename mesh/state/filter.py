@@ -84,7 +84,9 @@ class Filter:
             raise _invalid_error(f"the expression is longer than {EXPRESSION_CHARS_MAX} characters")
         self._work = _Work(COMPARISONS_MAX if limited else math.inf)
         with limited_patterns() if limited else nullcontext():
-            self._matches = _Parser(_tokens(expression), fields, self._work).parse()
+            parser = _Parser(_tokens(expression), fields, self._work)
+            self._matches = parser.parse()
+        self.comparisons = tuple(parser.comparisons)  # each with its selector, operator and value
 
     def matches(self, value: object) -> bool:
         """Return whether `value`, a JSON-like object, matches the filter expression.
@@ -181,6 +183,7 @@ class _Parser:
         self._fields = fields
         self._position = 0
         self._depth = 0
+        self.comparisons: list[tuple[tuple[str, ...], Operator, str]] = []
 
     def parse(self) -> Predicate:
         predicate = self._or()
@@ -276,6 +279,7 @@ class _Parser:
         return _path(token.text)
 
     def _predicate(self, path: tuple[str, ...], operator: Operator, operand: str, *, negated: bool) -> Predicate:
+        self.comparisons.append((path, operator, operand))
         test = _Test(".".join(path), operator, operand, self._work, negated=negated)
         example = self._example(path)
         if isinstance(example, Mapping) and example:

@@ -5,7 +5,7 @@ from urllib.parse import urlencode
 
 import pytest
 
-from mesh.model.owners import ENVOY_RULES_KEY
+from mesh.model.envoy_rules import ENVOY_RULES_KEY
 from tests.e2e.echo_services import world
 from tests.support.agents.proxies import BOTH, CALLEE, WORKERS
 from tests.support.agents.proxy_fixtures import run_on

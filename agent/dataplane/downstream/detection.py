@@ -219,7 +219,9 @@ class Undecided(TcpAccepted):
             self.set_deadline(self.reactor.now + self._listener.silence_s)
 
     def deadline_passed(self) -> None:
-        if self._at_deadline == "speculate":
+        if self.awaits_condition:
+            self.close()
+        elif self._at_deadline == "speculate":
             self._speculate()
         elif self._at_deadline == "relay":
             self._become_relay()
@@ -229,6 +231,9 @@ class Undecided(TcpAccepted):
     # ---- the client
 
     def data_received(self, data: bytes) -> None:
+        if self.awaits_condition:
+            self._read_condition(data)
+            return
         if self._relay is not None:
             self._forward(data)
             return
@@ -276,7 +281,9 @@ class Undecided(TcpAccepted):
     def eof_received(self) -> None:
         """Forward a half-close. A client that has sent nothing may still wait for a greeting."""
         far = self._upstream
-        if self._is_relay:
+        if self.awaits_condition:
+            self.close()
+        elif self._is_relay:
             super().eof_received()
         elif self._first:
             self._become_relay()

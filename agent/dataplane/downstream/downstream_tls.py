@@ -24,7 +24,7 @@ from mesh.proxy.port_selection import (
     binding_protocol,
     http1_protocols,
     multiplexing_protocol,
-    relay_protocol,
+    relay_protocols,
 )
 from mesh.proxy_settings import ClientCertField
 from mesh.proxyconfig.listener import ListenerConfig
@@ -130,7 +130,8 @@ class MeshTls(DownstreamTls):
                 others = (*dict.fromkeys(map(multiplexing_protocol, (name, ""))), *others)
             self._port_protocols = (*dict.fromkeys(map(binding_protocol, (name, ""))), *others)
         if self._port_protocols and not config.is_chain and (self._detects or not http):
-            self._port_protocols = (*dict.fromkeys(map(relay_protocol, (name, ""))), *self._port_protocols)
+            relays = dict.fromkeys((*relay_protocols(name), *relay_protocols("")))
+            self._port_protocols = (*relays, *self._port_protocols)
         self._fields = config.tls.client_cert_fields
         self._locates_callers = config.tls.locates_callers
 

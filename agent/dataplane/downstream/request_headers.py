@@ -6,13 +6,16 @@ from typing import Final
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.downstream.stats import ListenerStats
+from agent.dataplane.upstream.target import PooledTarget
 from mesh.http.fields import HeaderNames, Headers
 from mesh.http.head import RequestHead
 from mesh.proxy.client_cert_header import Edit, compile_edit, remove_header
+from mesh.proxy.confirmation import CONDITION_HEADER
 from mesh.proxy.grpc_call import CONNECT_TIMEOUT, EXPECTED_TIMEOUT, TIMEOUT, deadline_s
 from mesh.proxy.grpc_status import is_grpc
 from mesh.proxy.http_exchange import Plan, plan_of_call
 from mesh.proxy.otlp_queue import is_export
+from mesh.proxy.replies import DECLINED
 from mesh.proxy.retry import OVERRIDE_HEADERS
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.proxy.trace_context import TRACE_HEADERS, TraceContext
@@ -20,7 +23,7 @@ from mesh.proxyconfig.listener import HttpConfig
 
 _TIMEOUTS: Final = frozenset((EXPECTED_TIMEOUT, TIMEOUT, CONNECT_TIMEOUT))
 _INSPECTED: Final = HeaderNames(
-    TRACE_HEADERS | OVERRIDE_HEADERS | _TIMEOUTS | {b"x-forwarded-client-cert", b"x-request-id"}
+    TRACE_HEADERS | OVERRIDE_HEADERS | _TIMEOUTS | {b"x-forwarded-client-cert", b"x-request-id", CONDITION_HEADER}
 )
 
 
@@ -29,8 +32,17 @@ def _expected_timeout(seconds: float) -> Headers:
     return ((EXPECTED_TIMEOUT, b"%d" % round(seconds * 1000.0)),)
 
 
+def _with_decision(plan: Plan, condition: bytes) -> Plan:
+    target = plan.target
+    assert isinstance(target, PooledTarget)
+    if plan.answer is None and not target.confirms(condition.decode("latin-1")):
+        plan = plan.copy()
+        plan.answer = DECLINED
+    return plan
+
+
 class RequestHeaders:
-    """The handling of x-forwarded-client-cert, the request ID, trace headers, x-envoy-* headers and gRPC deadlines."""
+    """The handling of x-forwarded-client-cert, the request ID, traces, x-envoy-* headers, conditions and deadlines."""
 
     def __init__(self, tls: DownstreamTls, stats: ListenerStats) -> None:
         self._tls = tls
@@ -75,6 +87,9 @@ class RequestHeaders:
             headers = self.with_client_cert(accepted, headers)
         elif named and b"x-forwarded-client-cert" in named:
             headers = remove_header(headers)
+        if named and CONDITION_HEADER in named:
+            headers = tuple([pair for pair in headers if pair[0] != CONDITION_HEADER])
+            plan = _with_decision(plan, named[CONDITION_HEADER])
         stats = self._stats
         if not has_id:
             headers += ((b"x-request-id", stats.tracer.request_id()),)

@@ -26,6 +26,7 @@ from mesh.proxy.port_selection import (
     alpn_protocols,
     announcing_protocols,
     binding_protocol,
+    conditional_relay_protocol,
     http1_protocols,
     multiplexing_protocol,
     relay_protocol,
@@ -405,6 +406,7 @@ def _mutual_tls(config: TargetConfig, identity: SidecarIdentity) -> MutualTls:
         binding_protocol(config.port_name), multiplexing_protocol(config.port_name), *http1_protocols(config.port_name),
     )  # fmt: skip
     relay = (relay_protocol(config.port_name), *alpn_protocols(config.port_name, http2=False))
+    conditional = (conditional_relay_protocol(config.port_name), *relay)
     return MutualTls(
         context,
         server_name=config.sni,
@@ -415,5 +417,7 @@ def _mutual_tls(config: TargetConfig, identity: SidecarIdentity) -> MutualTls:
         port_name=config.port_name,
         http1_context=http1_context if config.detects or not config.pool.no_multiplexing else None,
         binding_context=lambda all_groups: identity.port_context("hosts_client" if all_groups else "client", binding),
-        relay_context=lambda all_groups: identity.port_context("hosts_client" if all_groups else "client", relay),
+        relay_context=lambda all_groups, has_condition: identity.port_context(
+            "hosts_client" if all_groups else "client", conditional if has_condition else relay
+        ),
     )

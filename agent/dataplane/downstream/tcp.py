@@ -21,12 +21,13 @@ from agent.dataplane.upstream.dialed import CONNECT_TIMED_OUT, Dialed, socket_fo
 from agent.dataplane.upstream.dynamic_endpoints import Rejected, Unresolved
 from agent.dataplane.upstream.endpoint import FAILURE_EWMA_S, Endpoint
 from agent.dataplane.upstream.hold import Hold
-from agent.dataplane.upstream.idle_relay import keep_idle, take_idle
+from agent.dataplane.upstream.idle_relay import carries_conditions, keep_idle, take_idle
 from agent.dataplane.upstream.target import PooledTarget
 from agent.dataplane.upstream.transport import MutualTls
 from mesh.proxy.access_log.connection import LoggedConnection
 from mesh.proxy.app_unreachable import RELAY_ACCEPTED, RELAY_BUSY, RELAY_OVERLOADED, RELAY_UNREACHED
 from mesh.proxy.capacity import STREAMS_LOAD
+from mesh.proxy.confirmation import RELAY_CONDITION_END
 from mesh.proxy.detection import client_protocol
 from mesh.proxy.failover import MOVES_MAX
 from mesh.proxy.hashing import xxh64
@@ -36,7 +37,7 @@ from mesh.proxy.port_selection import selects_relay
 from mesh.proxy.proxy_protocol import proxy_line
 from mesh.proxy.relay import Relay
 from mesh.proxy.relay_drain import Http1Drain, Http2Drain, RelayDrain, is_http2_server
-from mesh.proxy.replies import OUTDATED_DETAILS, Reply
+from mesh.proxy.replies import DECLINED, OUTDATED_DETAILS, Reply
 from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX, REPLAY_BYTES_MAX, FailureKind
 from mesh.proxy.sidecar_config import BUSY_WAIT_S
 from mesh.proxy.unusual_requests import is_unusual
@@ -93,9 +94,9 @@ class TcpAccepted(Accepted):
     __slots__ = (
         "_awaits_first_bytes", "_counted_in", "_counted_out", "_ends_at", "_failure", "_idle_s", "_is_counted",
         "_moves", "_owes_status", "_protocol", "_relay", "_retained", "_started_at", "_taken", "_tried", "_upstream",
-        "acceptor", "decision", "divert_tls", "drain", "first_service", "flags", "has_finished", "has_given_up",
-        "has_stalled", "held", "hello_random", "imported", "is_returned", "named_endpoint", "on_response",
-        "progressed_at", "server_name", "target", "termination", "waited_s",
+        "acceptor", "awaits_condition", "decision", "divert_tls", "drain", "first_service", "flags", "has_finished",
+        "has_given_up", "has_stalled", "held", "hello_random", "imported", "is_returned", "named_endpoint",
+        "on_response", "progressed_at", "server_name", "target", "termination", "waited_s",
     )  # fmt: skip
 
     def __init__(
@@ -114,6 +115,7 @@ class TcpAccepted(Accepted):
         self.held: HeldConnection | None = None  # from the start of its hold to that of its relay
         self._retained = b""  # what the client has sent, until the next sidecar's status arrives
         self._owes_status = False  # to the calling sidecar
+        self.awaits_condition = False  # of that sidecar
         self.is_returned = False  # that status was a rejection
         self.on_response: Callable[[TcpAccepted, float], None] | None = None  # for the server's first bytes
         self.divert_tls: Callable[[TcpAccepted, bytes], bool] | None = None  # may take over a client with its own TLS
@@ -148,10 +150,25 @@ class TcpAccepted(Accepted):
     def opened(self) -> None:
         """Identify and authorize the caller after the TLS handshake, and start or close."""
         self._owes_status = _negotiate(self, is_caller=False)
-        if self.acceptor.identify(self):
-            self.start()
-        else:
+        if not self.acceptor.identify(self):
             self.close()
+        elif self._owes_status and carries_conditions(self):
+            self.awaits_condition = True
+            self.set_deadline(self.reactor.now + HANDSHAKE_TIMEOUT_S)
+        else:
+            self.start()
+
+    def _read_condition(self, data: bytes) -> None:
+        """Start, or decline the connection. The caller sends the condition at once, so it is in one TLS record."""
+        condition, end, rest = data.partition(RELAY_CONDITION_END)
+        self.awaits_condition, self.deadline = False, NEVER
+        if not (end and self.target.confirms(condition.decode("latin-1"))):
+            self.termination = DECLINED.details
+            self._give_up(DECLINED.flags)
+            return
+        self.start()
+        if rest and not (self.closed or self.closing):
+            self.data_received(rest)
 
     def _dial(self) -> None:
         target = self.target
@@ -477,6 +494,9 @@ class TcpAccepted(Accepted):
             self._dial()
 
     def data_received(self, data: bytes) -> None:
+        if self.awaits_condition:
+            self._read_condition(data)
+            return
         metrics = self.acceptor.metrics
         metrics.bytes_received += len(data)
         if self._awaits_first_bytes:
@@ -678,7 +698,7 @@ class TcpDialed(Dialed):
         self.awaits_status = False
         if isinstance(transport, MutualTls) and transport.relay_context is not None and not endpoint.rejects_alpn:
             self.awaits_status = True
-            context = transport.relay_context(endpoint.refuses_quick_curve)
+            context = transport.relay_context(endpoint.refuses_quick_curve, bool(endpoint.condition()))
             self.start_tls(context, server_side=False, server_name=endpoint.mesh_sni or transport.server_name)
         else:
             super().connected()
@@ -695,6 +715,11 @@ class TcpDialed(Dialed):
         endpoint.unconnected.pop(self, None)
         endpoint.health.waited_for_connection(self, now)
         self.awaits_status, self.keeper = _negotiate(self, is_caller=True), keep_idle
+        if self.awaits_status and carries_conditions(self):
+            self.write(endpoint.condition().encode() + RELAY_CONDITION_END)
+        elif endpoint.is_guess and endpoint.condition():
+            self._leave_unconfirmed()
+            return
         if not self.awaits_status:
             self._report_start()
         elif not self.is_reused:
@@ -706,6 +731,13 @@ class TcpDialed(Dialed):
             self._downstream.cut("the client left while it waited for a busy instance")
         else:
             self._downstream.far_ready(self)
+
+    def _leave_unconfirmed(self) -> None:
+        """Try another endpoint, because this one's sidecar reads no condition from a TCP connection."""
+        self._report_undelivered()
+        self.abort()
+        if not self.is_abandoned:
+            self._downstream.far_unreached(self, "the instance's sidecar cannot confirm its health")
 
     def has_caller(self) -> bool:
         return not self.is_abandoned and (self.established or not self._downstream.has_left())
@@ -777,7 +809,7 @@ class TcpDialed(Dialed):
         elif status == RELAY_UNREACHED:
             self._report_undelivered()
             self.abort()
-            self._downstream.far_unreached(self, "the instance's sidecar cannot reach its application")
+            self._downstream.far_unreached(self, "the instance's application is down, or its checks fail")
         elif status == RELAY_OVERLOADED:
             self.abort()
             self._downstream.far_unreached(self, "the instance's sidecar is overloaded")

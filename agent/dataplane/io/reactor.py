@@ -31,6 +31,7 @@ from agent.system.capacity import client_descriptors_max
 from agent.system.cgroups import usable_memory_bytes
 from agent.system.logs.repeats import RepeatedLog
 from mesh.proxy.capacity import Capacity
+from mesh.proxy.confirmation import AgentPresence
 from mesh.proxy.interfaces import Clock
 from mesh.proxy.replies import Reply
 
@@ -333,6 +334,7 @@ class Reactor(Clock):
         self.usual_s = usual_event_s()
         self._long_s = LONG_EVENTS * self.usual_s  # for the current turn
         self.faults = 0
+        self.agent = AgentPresence()
         self._numbered = 0
         self.repeats = RepeatedLog(_LOG)  # for warnings that peers can trigger
         self.cuts = RepeatedLog(_LOG, CUTS_LOGGED_MAX)

@@ -22,7 +22,7 @@ from mesh.model.workload_identity import UNVERIFIED
 from mesh.names import ServiceRef
 from mesh.proxy.client_cert import ClientCert, describe
 from mesh.proxy.peer_trust import PeerTrust, trusted_roots, verify_against
-from mesh.proxy.port_selection import relay_protocol
+from mesh.proxy.port_selection import relay_protocols
 from mesh.proxy.sidecar_config import SidecarConfig, TrustBundle
 
 _LOG = logging.getLogger("mesh.dataplane")
@@ -176,7 +176,7 @@ class SidecarIdentity:
 
     def serve_http(self, *, http: bool) -> None:
         """Set whether the server context advertises HTTP/2 through ALPN. A caller can always announce HTTP/1."""
-        protocols = [*(HTTP_PROTOCOLS if http else ["http/1.1"]), relay_protocol("")]  # only TCP listeners use it
+        protocols = [*(HTTP_PROTOCOLS if http else ["http/1.1"]), *relay_protocols("")]  # for TCP listeners
         if protocols != self._protocols:
             self._protocols = protocols
             if self._server is not None:

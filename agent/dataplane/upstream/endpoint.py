@@ -31,6 +31,10 @@ def key_of(config: EndpointConfig) -> str:
     return f"{config.id} {config.address} {config.port}"
 
 
+def _is_guess(config: EndpointConfig) -> bool:
+    return config.is_guess or config.rank == "silent"
+
+
 def _uses_loopback(config: EndpointConfig) -> bool:
     return config.is_on_host and (":" not in config.address or is_dual_stack())
 
@@ -46,7 +50,7 @@ class Endpoint:
     __slots__ = (
         "_is_ejected", "_warn_at", "active", "address", "config", "connect_failed_at", "denied", "denies_caller",
         "envoy_rules", "ewma", "handshakes", "health", "host", "hosts", "id", "idle_relays", "imported",
-        "is_callers_choice", "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority",
+        "is_callers_choice", "is_guess", "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority",
         "refuses_quick_curve", "rejects_alpn", "removed", "server_name", "source_ip", "spiffe_id", "target",
         "unanswered", "unconnected", "uses_loopback", "was_reached", "weight",
     )  # fmt: skip
@@ -75,6 +79,7 @@ class Endpoint:
         self.removed = False
         self.health = Health(target.ejector, self.key)
         self.health.take_rank(config)
+        self.is_guess = _is_guess(config)
         self.weight = config.weight
         self.priority = config.priority
         self.locality = config.locality
@@ -98,6 +103,7 @@ class Endpoint:
         if recovered:
             self.joined_at = self.target.reactor.now
         self.health.take_rank(config)
+        self.is_guess = _is_guess(config)
         self.weight = config.weight
         self.priority = config.priority
         self.locality = config.locality
@@ -181,11 +187,19 @@ class Endpoint:
         """End a series of failures, so that the next one is logged."""
         self._warn_at = _NOT_FAILING
 
+    def condition(self) -> str:
+        """Return the condition for a call now, or "" if the endpoint's health is known. Panic mode needs none."""
+        target = self.target
+        if self.is_guess or ((target.is_outdated or target.reactor.agent.is_down) and self.health.eligible):
+            return self.config.condition
+        return ""
+
     def occupy(self, attempt: Attempt) -> None:
         """Assign an attempt to this endpoint and count it as active."""
         attempt.endpoint = attempt.chosen = self
         attempt.endpoint_host = self.place
         attempt.imported = self.imported
+        attempt.condition = self.condition()
         self.active += 1
         self.target.breaker.requests += 1
         if self.ewma is not None:

@@ -7,6 +7,7 @@ from agent.dataplane.upstream.dialed import Dialed
 from agent.dataplane.upstream.endpoint import Endpoint
 from mesh.proxy.capacity import IDLE_RELAYS_LOAD
 from mesh.proxy.pool import IDLE_MAX
+from mesh.proxy.port_selection import selects_conditions
 from mesh.proxy.relay_framing import RelayFraming
 
 SETTLE_S: Final = 2.0  # for the next sidecar to close its side of the last relay
@@ -64,11 +65,18 @@ def keep_idle(former: Connection) -> Connection | None:
     return idle
 
 
+def carries_conditions(connection: Connection) -> bool:
+    """Return whether each relay on a connection between two sidecars begins with a condition."""
+    return connection.tls is not None and selects_conditions(connection.tls.selected_alpn_protocol())
+
+
 def take_idle(endpoint: Endpoint) -> Connection | None:
     """Remove and return the endpoint's most recently used idle connection, if it has any. Raises OSError."""
     while endpoint.idle_relays:
         endpoint.ip_address()  # a name that has become unresolved or denied gets no further relays
         idle = endpoint.idle_relays.popitem()[0]
-        if not idle.closing:
+        if endpoint.condition() and not carries_conditions(idle):
+            idle.close()
+        elif not idle.closing:
             return idle
     return None

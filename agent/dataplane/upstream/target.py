@@ -22,7 +22,7 @@ from agent.dataplane.upstream.target_base import TargetBase
 from mesh.filters.session_persistence.filter import endpoint_token
 from mesh.http.fields import Headers, first_value
 from mesh.http.head import RequestHead, ResponseHead
-from mesh.model.owners import AUDITED
+from mesh.model.envoy_rules import AUDITED
 from mesh.proxy.attempts import UpstreamAttempt
 from mesh.proxy.balancing import Balancer, PeakEwma, make_balancer
 from mesh.proxy.balancing.load import STREAK
@@ -172,7 +172,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
         before, self.config = self.config, config
         now = self.reactor.now
         self.connect_timeout_s, self.waits_if_busy = config.connect_timeout_s, config.waits_if_busy
-        self.pool_policy = config.pool
+        self.pool_policy, self.is_outdated = config.pool, config.is_outdated
         home = self.home
         self.namespace = None if home is not None and home.is_plain_only and not config.plain else home
         self._is_plain, self._avoids_unhealthy = config.plain, config.avoids_unhealthy

@@ -11,6 +11,7 @@ from agent.dataplane.upstream.local_calls import LocalCalls
 from agent.dataplane.upstream.transport import Transport
 from mesh.http.receiver import HEAD_BYTES_MAX
 from mesh.proxy.breaker import Breaker
+from mesh.proxy.confirmation import Confirmer
 from mesh.proxy.ejection import Ejector, Owner
 from mesh.proxy.host_counts import Row, no_rows
 from mesh.proxy.liveness import DEFAULT_KEEPALIVE
@@ -49,6 +50,8 @@ class TargetBase(Owner):
         self.pool_policy = PoolPolicy()
         self.keepalive = DEFAULT_KEEPALIVE  # the sidecar's, for whatever `pool_policy` does not set
         self.is_local = False  # the only endpoint is the sidecar's application
+        self.confirmer: Confirmer | None = None  # of that application
+        self.is_outdated = False
         self.keeps_version = False  # under `auto`: a request that arrived over HTTP/2 continues over it
         self.multiplexes = False  # HTTP/1.1 requests may share connections, if an endpoint agrees
         self.connect_timeout_s = 0.0
@@ -57,6 +60,10 @@ class TargetBase(Owner):
         self.may_probe = True  # see `mesh.proxy.accept_guard`
         self.idle_timeout_s = IDLE_TIMEOUT_S
         self.response_head_bytes_max = HEAD_BYTES_MAX
+
+    def confirms(self, condition: str) -> bool:
+        """Return whether a call with this condition may reach the target. Only an application's sidecar decides."""
+        return not condition or self.confirmer is None or self.confirmer.confirms(condition)
 
     def health_changed(self) -> None:
         """Handle a change of an endpoint's `usable`."""

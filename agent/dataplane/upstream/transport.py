@@ -11,7 +11,7 @@ from mesh.proxy.port_selection import (
     binding_protocol,
     http1_protocols,
     multiplexing_protocol,
-    relay_protocol,
+    relay_protocols,
 )
 from mesh.proxy.server_names import covers
 from mesh.proxy.sidecar_config import OriginatedTls
@@ -56,14 +56,14 @@ class MutualTls:
         port_name: str = "",
         http1_context: Callable[[], ssl.SSLContext] | None = None,
         binding_context: Callable[[bool], ssl.SSLContext] | None = None,
-        relay_context: Callable[[bool], ssl.SSLContext] | None = None,
+        relay_context: Callable[[bool, bool], ssl.SSLContext] | None = None,
     ) -> None:
         """Create a transport from functions that return TLS contexts.
 
         `hosts_context` is for servers that reject the key exchange of `context`. `http2_context` offers HTTP/2. With a
         `port_name`, all must offer that port. `http1_context` announces HTTP/1, and may offer to multiplex it.
         `binding_context` is for a bound connection, and its argument selects the key exchange of `hosts_context`.
-        `relay_context` is the same for a TCP relay.
+        `relay_context` is the same for a TCP relay, and its second argument offers a condition.
         """
         self.context: Callable[[], ssl.SSLContext] | None = context
         self.hosts_context = hosts_context
@@ -77,7 +77,7 @@ class MutualTls:
         self._port_name = port_name
         of_http1 = (*http1_protocols(port_name), multiplexing_protocol(port_name), binding_protocol(port_name))
         self._confirmations = (
-            (*alpn_protocols(port_name, http2=True), *of_http1, relay_protocol(port_name)) if port_name else ()
+            (*alpn_protocols(port_name, http2=True), *of_http1, *relay_protocols(port_name)) if port_name else ()
         )
 
     def verify(self, tls: ssl.SSLObject, only_id: str = "") -> None:

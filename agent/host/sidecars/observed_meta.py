@@ -17,7 +17,8 @@ from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
 from mesh.authz.bypasses import open_ports_meta
 from mesh.model.catalog import SIDECAR_KIND, Service
-from mesh.model.owners import AUDITED, ENVOY_RULES_KEY, socket_namespace
+from mesh.model.envoy_rules import AUDITED, ENVOY_RULES_KEY
+from mesh.model.owners import socket_namespace
 from mesh.model.ports import application_ports
 from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.workload_identity import DENIED_NAMESPACE_KEY

@@ -16,8 +16,9 @@ from mesh.jwt.rules import KeySource
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.destinations import remote_label
+from mesh.model.envoy_rules import ENVOY_RULES_KEY
 from mesh.model.intention import IMPLIED_KEY, WILDCARD, Intention
-from mesh.model.owners import ENVOY_RULES_KEY, registered_owner
+from mesh.model.owners import registered_owner
 from mesh.model.query import ListIntentions, ReadOptions
 from mesh.model.remotes import Origin
 from mesh.model.workload_ports import workload_ports

@@ -3,7 +3,7 @@
 from collections.abc import Mapping
 from typing import Final
 
-from mesh.model.check import ServiceHealth
+from mesh.model.check import SERF_HEALTH_ID, ServiceHealth
 from mesh.model.last_resort import Rank, rank_of, shows_maintenance
 from mesh.model.reserved import maintenance_target
 from mesh.model.workload_ports import only_calls
@@ -12,7 +12,7 @@ from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
 _REASONS: Final[Mapping[Rank, str]] = {
     "healthy": "",
     "last_resort": "a last resort, because no other instance is healthy",
-    "silent": "its agent does not respond; it is on standby",
+    "silent": "its agent does not respond; it is on standby, and its sidecar repeats its checks",
     "doubtful": "its failed check may be outdated; it is on standby",
     "starting": "its HEALTHCHECK does not pass",
     "terminating": "it is terminating",
@@ -30,9 +30,15 @@ def rank_reason(endpoint: EndpointConfig, target: TargetConfig, row: ServiceHeal
         return _why_withdrawn(row)
     if rank == "silent" and balancing.hash_policies:
         return "its agent does not respond; it keeps its hashed calls until a connection fails"
+    if rank == "failing" and row is not None and _fails_only_in_gossip(row) and not balancing.panic_threshold:
+        return "its agent does not respond, and its sidecar cannot confirm its health or its role"
     if rank in ("starting", "failing") and balancing.panic_threshold:
         return f"{_REASONS[rank]}; it gets calls while under {balancing.panic_threshold:g} % are healthy"
     return _REASONS[rank]
+
+
+def _fails_only_in_gossip(row: ServiceHealth) -> bool:
+    return [check.check_id for check in row.checks if check.status == "critical"] == [SERF_HEALTH_ID]
 
 
 def _why_withdrawn(row: ServiceHealth) -> str:
