@@ -15,7 +15,7 @@ from mesh.model.match import NamedMatch, StringMatch
 from mesh.proxy.app_unreachable import FULL, UNREACHED
 from mesh.proxy.failover import ATTEMPTS_PER_LEVEL, spare_attempts
 from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S
-from mesh.proxy.retry import RETRY_AFTER_MAX_S, SAFE_RETRIES, resent_methods
+from mesh.proxy.retry import RETRY_AFTER_MAX_S, SAFE_METHODS, SAFE_RETRIES
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, LOCAL_APPLICATION, TargetConfig
 from mesh.traffic.policy import HashPolicy, RetryPolicy
 from mesh.traffic.route import Rule
@@ -23,12 +23,12 @@ from mesh.traffic.route import Rule
 _FAILOVER_LEVELS: Final = 3  # the priority levels that one request can pass through
 
 
-def resending_to_application(*, safe_only: bool = False) -> Json:
+def resending_to_application() -> Json:
     """Return the retry policy for requests to the local application. See `lost_keepalive_race`.
 
     Envoy cannot tell whether a connection was reused, so it resends an idempotent request after any reset.
     """
-    methods = StringMatch("regex", b"|".join(sorted(resent_methods(safe_only=safe_only))).decode())
+    methods = StringMatch("regex", b"|".join(sorted(SAFE_METHODS)).decode())
     return {
         "retry_on": "reset",
         "num_retries": 1,

@@ -188,7 +188,7 @@ class _Routes:
                 **set_fields(request_mirror_policies=list(self._mirrors(rule, kind))),
             }
             if self._to_application and rule.retry is None and kind != "grpc":
-                route["retry_policy"] = resending_to_application(safe_only=self._config.detected is not None)
+                route["retry_policy"] = resending_to_application()
             yield _CONDITIONS[kind] | conditions, {"route": route}
 
     def _kinds(self, names: list[str]) -> tuple[_Kind, ...]:

@@ -45,13 +45,13 @@ from mesh.proxy.replies import (
 from mesh.proxy.retry import (
     NO_RESEND,
     NOT_SENT,
+    SAFE_METHODS,
     SAFE_RULES,
     FailureKind,
     RetryRules,
     RetryVerdict,
     hedge_verdict,
     lost_keepalive_race,
-    resent_methods,
     retry_verdict,
 )
 from mesh.proxy.retry_throttle import RetryThrottle
@@ -266,7 +266,7 @@ class UpstreamAttempt(Attempt):
             parent.target.undelivered(self, head, self.sent_at)
         kind: FailureKind = "connect"
         if is_lost:
-            is_resendable = parent.request.method in resent_methods(safe_only=self.resends_safe_only)
+            is_resendable = parent.request.method in SAFE_METHODS
             if not (is_resendable and parent.replayable and retries.take_resend()):
                 kind = "reset"
         wanted = rules.after_failure(kind) or rules.after_response(head)
@@ -359,7 +359,7 @@ class UpstreamAttempt(Attempt):
             return True  # on a connection of its own, the request would not have been refused
         if not lost_keepalive_race(
             method=parent.request.method, reused=channel.reused, resets=self.resets, replayable=True, kind=kind,
-            safe_only=self.resends_safe_only, to_sidecar=self.to_sidecar,
+            to_sidecar=self.to_sidecar,
         ):  # fmt: skip
             return False
         if kind not in _UNDELIVERED and not parent.further_tries().take_resend():

@@ -61,7 +61,7 @@ class Attempt(ABC):
 
     __slots__ = (
         "binds", "chosen", "condition", "cut_status", "dialing", "done", "endpoint", "endpoint_host", "has_login",
-        "imported", "is_connected", "moves", "multiplexes", "outcome_bytes", "pinned", "probe", "resends_safe_only",
+        "imported", "is_connected", "moves", "multiplexes", "outcome_bytes", "pinned", "probe",
         "resets", "to_sidecar",
     )  # fmt: skip
 
@@ -82,8 +82,7 @@ class Attempt(ABC):
         self.moves = 0  # away from ejected endpoints, while it waited for a connection; likewise
         self.outcome_bytes = 0  # of the response's body, which must arrive before it counts as a success
         self.cut_status = b""  # the gRPC status given by the side that aborted the attempt, if any
-        self.resends_safe_only = False  # see `lost_keepalive_race`; the target sets it
-        self.to_sidecar = False  # likewise
+        self.to_sidecar = False  # see `lost_keepalive_race`; the target sets it
         self.resets = 0  # after a reset, use a new connection, because the idle ones may be closed too
 
     @abstractmethod

@@ -43,7 +43,7 @@ HedgeVerdict = Literal["answer", "drop", "retry"]
 
 STREAM_REFUSED: Final = "the stream was refused"  # the reason of a `refused-stream`
 
-_SAFE_METHODS: Final = frozenset((b"GET", b"HEAD", b"OPTIONS"))  # RFC 9110 section 9.2.1
+SAFE_METHODS: Final = frozenset((b"GET", b"HEAD", b"OPTIONS"))  # RFC 9110 section 9.2.1
 _NOT_CONNECTED: tuple[FailureKind, ...] = ("connect", "connect-timeout")
 NOT_SENT: tuple[FailureKind, ...] = (*_NOT_CONNECTED, "reset-before-request")
 INVALID_RESPONSE: tuple[FailureKind, ...] = ("protocol", "too-large")
@@ -96,11 +96,6 @@ SAFE_RETRIES = RetryPolicy(
 )
 
 
-def resent_methods(*, safe_only: bool) -> frozenset[bytes]:
-    """Return the methods that are resent although the server may have processed the request."""
-    return _SAFE_METHODS if safe_only else IDEMPOTENT_METHODS
-
-
 def lost_keepalive_race(
     *,
     method: bytes,
@@ -108,15 +103,14 @@ def lost_keepalive_race(
     resets: int,
     replayable: bool,
     kind: FailureKind = "reset",
-    safe_only: bool = False,
     to_sidecar: bool = False,
 ) -> bool:
     """Return whether to resend a request whose channel closed without a response byte, regardless of the policy.
 
     If the channel was reused, the server most likely closed it as idle before it saw the request (RFC 9112 section
     9.3.1). A request whose body is still buffered is therefore resent once, on a new channel, if it certainly did not
-    arrive or is idempotent. With `safe_only`, which is for the protocol `auto`, PUT and DELETE do not count as such.
-    `resets` is the number of times that this has already happened to the request.
+    arrive or has a safe method. HTTP also allows that for PUT and DELETE, but not every application makes them
+    idempotent. `resets` is the number of times that this has already happened to the request.
 
     If a new channel `to_sidecar` is lost, the sidecar may have crashed. The application should not pay for that, so a
     safe method is resent too.
@@ -124,8 +118,8 @@ def lost_keepalive_race(
     if resets or not replayable or kind in INVALID_RESPONSE:
         return False
     if not reused:
-        return to_sidecar and kind == "reset" and method in _SAFE_METHODS
-    return kind == "reset-before-request" or method in resent_methods(safe_only=safe_only and kind == "reset")
+        return to_sidecar and kind == "reset" and method in SAFE_METHODS
+    return kind == "reset-before-request" or method in (SAFE_METHODS if kind == "reset" else IDEMPOTENT_METHODS)
 
 
 class RetryRules:

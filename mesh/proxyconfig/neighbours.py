@@ -25,7 +25,7 @@ from mesh.model.workload_ports import ANY_PORT, listening_ports
 from mesh.names import fold
 from mesh.proxy.any_port import is_for_any_port, is_for_neighbour
 from mesh.proxy.neighbour_sources import with_source
-from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, SidecarConfig, TargetConfig
+from mesh.proxy.sidecar_config import NO_LIMIT, EndpointConfig, OutboundListener, SidecarConfig, TargetConfig
 from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_id
 from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.inputs import SidecarInputs
@@ -39,7 +39,7 @@ from mesh.proxyconfig.peer_groups import (
 )
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.undeclared_ports import callable_rows, chain_at
-from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, listener_limit
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import Entries
@@ -256,7 +256,7 @@ def any_port_listener(render: UpstreamRender, row: ServiceHealth, address: str) 
         address,
         0,
         target,
-        connections_max=listener_limit(target),
+        connections_max=NO_LIMIT,
         role="virtual",
         service=service_behind(row.service),
         detects=detects,

@@ -26,10 +26,8 @@ from mesh.prepared_queries import selected_by
 from mesh.proxy.server_names import is_server_name
 from mesh.proxy.sidecar_config import (
     CONNECT_TIMEOUT_S,
-    LISTENER_CONNECTIONS_MAX,
     NO_LIMIT,
     NO_LIMITS,
-    REQUEST_TIMEOUT_S,
     EndpointConfig,
     LimitsConfig,
     OutboundListener,
@@ -109,7 +107,7 @@ class CallerContext:
     kubernetes_node: str = ""
     response_timeout_s: float | None = None  # the proxy's setting
     is_gateway: bool = False
-    no_default_limits: bool = False  # whatever the protocol
+    no_default_limits: bool = False  # not even on retries
     avoids_unhealthy: bool = False  # the proxy's setting
     pod_network: str = ""  # see `mesh.model.node_ports`
     own_host: OwnHost | None = None
@@ -253,7 +251,7 @@ class UpstreamRender:
             bind_port=bind[1],
             target=targets[0],
             protocol="http" if needs_http else listener_protocol(spoken, self._name, self._warnings),
-            connections_max=listener_limit(targets[0]),
+            connections_max=NO_LIMIT,
             routes=routed.routes,
             targets=tuple(targets[1:]),
             rate_limit=self._settings.rate_limit,
@@ -399,9 +397,6 @@ class UpstreamRender:
         if here.cut_off_node is not None and is_outdated:
             has_others = has_healthy(distribution, here.locality, endpoints)
             endpoints = tuple(as_outdated(endpoints, here.cut_off_node, has_others=has_others))
-        has_limits, timeout_s = self._has_consul_defaults(port), here.response_timeout_s
-        if timeout_s is None:
-            timeout_s = REQUEST_TIMEOUT_S if has_limits else 0.0
         has_own_budget = policy.retry_budget or policy.limits.retries_max or here.no_default_limits
         return TargetConfig(
             name=at_port.name,
@@ -417,10 +412,10 @@ class UpstreamRender:
             sni=service_server_name(split_label(target.name)[0], here.datacenter, here.trust_domain),
             connect_timeout_s=policy.connect_timeout_s or CONNECT_TIMEOUT_S,
             waits_if_busy=not policy.connect_timeout_s,
-            request_timeout_s=target.request_timeout_s or timeout_s,
+            request_timeout_s=target.request_timeout_s or here.response_timeout_s or 0.0,
             until_head=not target.request_timeout_s,
             has_mesh_timeout=bool(here.response_timeout_s) and not target.request_timeout_s,
-            limits=_limits(policy.limits, LimitsConfig() if has_limits else _unlimited(here)),
+            limits=_limits(policy.limits, _unlimited(here)),
             load_balancing=balancing,
             outlier=policy.outlier,
             probation=policy.probation,
@@ -432,22 +427,10 @@ class UpstreamRender:
             pool=policy.pool,
             http2="always" if needs_http2(protocol) else "upgrade" if policy.http2 and not detects else "never",
             detects=detects,
-            no_idle_timeout=not has_limits,
+            no_idle_timeout=True,
             is_relayed=may_carry_http(protocol) and not may_carry_http(self.ports.protocol(port)),
             is_outdated=is_outdated,
         )
-
-    def _has_consul_defaults(self, port: Port) -> bool:
-        """Return whether calls to a port get Consul's default timeouts and circuit breaker.
-
-        They do not under `auto`, also if the port's name implies a protocol, nor from a gateway to a service whose
-        protocol nobody has declared.
-        """
-        if override := self._settings.protocol_override(port, is_declared=True):
-            return override != AUTO
-        if self._here.no_default_limits or AUTO in (self._chain.protocol, self.ports.protocol(port)):
-            return False
-        return self._chain.is_protocol_declared or not self._here.is_gateway
 
     def remote_group(self, instances: Instances) -> RemoteGroup:
         """Return the caller's path to a group of instances in another cluster."""
@@ -606,13 +589,8 @@ def _is_named_by(target: ChainTarget, instances: Instances) -> bool:
     return instances is target.instances[0] and fold(parse_target(target.name)[0].name) == fold(instances.service)
 
 
-def listener_limit(target: TargetConfig) -> int:
-    """Return the connection limit of an outbound listener, which has none if its target has no default limits."""
-    return NO_LIMIT if target.no_idle_timeout else LISTENER_CONNECTIONS_MAX
-
-
 def _unlimited(here: CallerContext) -> LimitsConfig:
-    """Return the limits of a target without default ones. As in nginx, all requests of an Ingress may be retried."""
+    """Return the limits of a target that sets none. As in nginx, all requests of an Ingress may be retried."""
     return replace(NO_LIMITS, retries_max=NO_LIMIT) if here.no_default_limits else NO_LIMITS
 
 

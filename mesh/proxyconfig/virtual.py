@@ -32,7 +32,7 @@ from mesh.model.networks import canonical_address
 from mesh.model.ports import served_ports
 from mesh.model.workload_ports import ANY_PORT, direct_port_name, workload_ports
 from mesh.names import fold, service_spiffe_id
-from mesh.proxy.sidecar_config import ExternalMatch, OutboundListener, TargetConfig
+from mesh.proxy.sidecar_config import NO_LIMIT, ExternalMatch, OutboundListener, TargetConfig
 from mesh.proxy_settings import SERVICES_MAX, WORKLOAD_PRELOAD_SERVICES, ProxySettings
 from mesh.proxyconfig.discovered import discovered_listeners
 from mesh.proxyconfig.endpoints import endpoint_id, ip_address
@@ -42,7 +42,7 @@ from mesh.proxyconfig.plain_names import addresses_of, name_prefixes, namespace_
 from mesh.proxyconfig.port_routes import PortTarget
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.server_names import destination_server_name
-from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, listener_limit
+from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.resources.names import qualified_namespaces
 from mesh.traffic.chain import Chain, ChainTarget, Instances
 from mesh.traffic.effective import Entries
@@ -366,8 +366,7 @@ def _workload_listeners(name: str, render: UpstreamRender, rows: Sequence[Servic
 
 
 def _instance_listener(address: str, port: int, target: TargetConfig, service: str) -> OutboundListener:
-    limit = listener_limit(target)
-    return OutboundListener(address, port, target, connections_max=limit, role="virtual", service=service)
+    return OutboundListener(address, port, target, connections_max=NO_LIMIT, role="virtual", service=service)
 
 
 def _claim_address(taken: set[tuple[str, int]], address: str, port: int) -> bool:

@@ -51,13 +51,13 @@ from mesh.proxy.replies import (
 )
 from mesh.proxy.request_limit import ABANDONED_S, RequestLimit
 from mesh.proxy.retry import (
+    SAFE_METHODS,
     SAFE_RULES,
     STREAM_REFUSED,
     FailureKind,
     RetryRules,
     compile_retry,
     requested_delay_s,
-    resent_methods,
 )
 from mesh.proxy.retry_budget import make_budget
 from mesh.proxy.retry_throttle import RetryThrottle
@@ -109,7 +109,6 @@ class PooledTarget(TargetBase, ExchangeTarget):
         self.fails_over = False  # some endpoints are in other clusters
         self._http2 = False  # requests use HTTP/2, always or where possible
         self._is_plain = self._avoids_unhealthy = False  # of `config`, whose fields compiled code reads by name
-        self._resends_safe_only = False  # see `lost_keepalive_race`
         self._default_idle_timeout_s = IDLE_TIMEOUT_S
         self._locality = ""
         self.dynamic: DynamicEndpoints | None = None  # set if each call has its own destination
@@ -177,7 +176,6 @@ class PooledTarget(TargetBase, ExchangeTarget):
         self.namespace = None if home is not None and home.is_plain_only and not config.plain else home
         self._is_plain, self._avoids_unhealthy = config.plain, config.avoids_unhealthy
         self._http2 = config.http2 != "never"
-        self._resends_safe_only = self.keeps_version or config.detects
         self.multiplexes = not (config.plain or config.pool.no_multiplexing)
         self.idle_timeout_s = config.pool.idle_timeout_s or self._default_idle_timeout_s
         self._update_limits(before, config)
@@ -513,7 +511,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
             if bound is not None or attempt.binds:
                 self._bindings.prepare(exchange, is_bound=bound is not None)
         exchange.hosts_tried = exchange.hosts_tried + endpoint.hosts if exchange.hosts_tried else endpoint.hosts
-        attempt.resends_safe_only, attempt.to_sidecar = self._resends_safe_only, not self._is_plain
+        attempt.to_sidecar = not self._is_plain
         if bound is not None:
             attempt.pinned = True
             endpoint.occupy(attempt)
@@ -582,9 +580,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
             offers = not is_known and self.transport.context is not None
             return endpoint.carry_over_http2(attempt, offers=offers, upgrades=bool(exchange.forwarded.upgrade))
         # Sidecars announce the last response on a connection, but not all applications do.
-        once = self._is_plain and not (
-            exchange.request_ended and exchange.request.method in resent_methods(safe_only=self._resends_safe_only)
-        )
+        once = self._is_plain and not (exchange.request_ended and exchange.request.method in SAFE_METHODS)
         attempt.multiplexes = self.multiplexes and self._may_share_connection(attempt, exchange)
         return endpoint.carry(attempt, once=once, uploads=not exchange.request_ended)
 
