@@ -24,13 +24,13 @@ from agent.common.config import loader
 from agent.common.http.messages import ApiRequest
 from agent.common.http.params import params_of
 from agent.common.http.replies import begin, finish
-from agent.host.checks.types.connections import Connector
 from agent.host.workers import groups
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.integrations.workloads.systemd import UnitState
 from agent.integrations.workloads.units import unit as unit_module
 from agent.integrations.workloads.units.addresses import HostListeners
 from agent.integrations.workloads.units.unit import Unit
+from agent.system.checks.connections import Connector
 from agent.system.net import listening
 from agent.system.net.listening import Listener
 from agent.system.process import raise_descriptor_limit

@@ -9,8 +9,8 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow
-from agent.host.checks.types.result import CheckResult
 from agent.host.services.local_state import LocalState
+from agent.system.checks.result import CheckResult
 from mesh.health import alias_result
 from mesh.model.catalog import NodeServices
 from mesh.model.check import Check, CheckDefinition

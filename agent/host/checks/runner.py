@@ -15,11 +15,11 @@ from agent.common.definitions import SIDECAR_SUFFIX
 from agent.host.checks.aliases import RemoteAlias, is_port_check, local_aliases
 from agent.host.checks.exposed import ExposedChecks
 from agent.host.checks.namespace_sockets import NOT_SENT, NamespaceSockets
-from agent.host.checks.types.connections import Guard, IpNetwork
-from agent.host.checks.types.result import CheckResult
-from agent.host.checks.types.runs import CheckRuns
 from agent.host.services.entries import truncate_output
 from agent.host.services.local_state import LocalState, unknown_check
+from agent.system.checks.connections import Guard, IpNetwork
+from agent.system.checks.result import CheckResult
+from agent.system.checks.runs import CheckRuns
 from agent.system.error_isolation import isolate
 from agent.system.net.addresses import LOOPBACK, Address
 from agent.system.net.listening import has_listener

@@ -7,9 +7,9 @@ from urllib.parse import urlencode
 import msgspec
 import trio
 
-from agent.host.checks.types.runs import CheckRuns
 from agent.host.watches.definition import WatchDefinition
 from agent.host.watches.views import Progress, Update
+from agent.system.checks.runs import CheckRuns
 from agent.system.commands import Tail, run_command
 from agent.system.variables import variables_for_child
 

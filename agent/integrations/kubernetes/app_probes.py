@@ -10,9 +10,9 @@ import trio
 from agent.common.http.request import ApiRequest, ApiResponse, Route, text_response
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpLimits, HttpSettings
-from agent.host.checks.types.connections import Connector
-from agent.host.checks.types.http2 import run_grpc
-from agent.host.checks.types.sockets import run_tcp
+from agent.system.checks.connections import Connector
+from agent.system.checks.http2 import run_grpc
+from agent.system.checks.sockets import run_tcp
 from agent.system.net.addresses import join_address
 from agent.system.runtime import Runtime
 from mesh.errors import ConfigError, NotFound

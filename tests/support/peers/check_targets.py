@@ -15,7 +15,7 @@ from cryptography.x509.oid import NameOID
 from h2.config import H2Configuration
 from h2.connection import H2Connection
 
-from agent.host.checks.types.runs import CheckRuns
+from agent.system.checks.runs import CheckRuns
 from mesh.model.check import CheckDefinition, CheckStatus
 
 Answer = Callable[[H2Connection, int, bytes], None]

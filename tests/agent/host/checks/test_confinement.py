@@ -9,9 +9,9 @@ import trio.testing
 from agent.common.definitions import check_definition, service_definition
 from agent.host.checks.exposed import ExposedChecks
 from agent.host.checks.runner import CheckRunner
-from agent.host.checks.types.connections import Guard
-from agent.host.checks.types.runs import CheckRuns
 from agent.host.services.local_state import LocalState
+from agent.system.checks.connections import Guard
+from agent.system.checks.runs import CheckRuns
 from agent.system.runtime import Runtime
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Node, Service

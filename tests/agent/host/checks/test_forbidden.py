@@ -5,8 +5,8 @@ from ipaddress import ip_network
 import pytest
 
 from agent.common.definitions import check_definition, service_definition
-from agent.host.checks.types.runs import CheckRuns
 from agent.host.services.local_state import LocalState
+from agent.system.checks.runs import CheckRuns
 from agent.system.runtime import Runtime
 from mesh.model.check import CheckDefinition
 from tests.support.peers.check_targets import listening

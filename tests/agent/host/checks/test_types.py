@@ -14,7 +14,7 @@ from cryptography import x509
 from hyperframe.frame import GoAwayFrame
 
 from agent.common.definitions import check_definition
-from agent.host.checks.types.docker import ContainerOutputs
+from agent.system.checks.docker import ContainerOutputs
 from agent.system.commands import Tail
 from mesh.model.check import CheckStatus
 from tests.support.agents.processes import gone

@@ -7,10 +7,10 @@ from urllib.parse import quote
 import msgspec
 import trio
 
-from agent.host.checks.types.commands import exit_status
-from agent.host.checks.types.connections import Connector
-from agent.host.checks.types.http_exchange import exchange
-from agent.host.checks.types.result import CheckResult
+from agent.system.checks.commands import exit_status
+from agent.system.checks.connections import Connector
+from agent.system.checks.http_exchange import exchange
+from agent.system.checks.result import CheckResult
 from agent.system.commands import Tail
 from agent.system.net.addresses import split_address
 from agent.system.net.reasons import short_reason

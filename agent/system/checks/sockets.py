@@ -4,8 +4,8 @@ import ssl
 
 import trio
 
-from agent.host.checks.types.connections import Connector
-from agent.host.checks.types.result import CheckResult
+from agent.system.checks.connections import Connector
+from agent.system.checks.result import CheckResult
 from agent.system.net.addresses import Address, split_address
 from agent.system.net.reasons import reason_of, short_reason
 from mesh.model.check import CheckDefinition

@@ -1,6 +1,6 @@
 """The script and os_service checks, which run local commands."""
 
-from agent.host.checks.types.result import CheckResult
+from agent.system.checks.result import CheckResult
 from agent.system.commands import READ_BYTES, Tail, run_command
 from mesh.model.check import CheckDefinition, CheckStatus
 from mesh.model.duration import format_duration

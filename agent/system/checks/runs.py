@@ -4,12 +4,12 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 
 import trio
 
-from agent.host.checks.types.commands import COMMAND_TIMEOUT_S, run_os_service, run_script
-from agent.host.checks.types.connections import Connector, Guard, IpNetwork, NewSocket
-from agent.host.checks.types.docker import run_docker
-from agent.host.checks.types.http import run_http
-from agent.host.checks.types.result import CheckResult
-from agent.host.checks.types.sockets import run_tcp, run_udp
+from agent.system.checks.commands import COMMAND_TIMEOUT_S, run_os_service, run_script
+from agent.system.checks.connections import Connector, Guard, IpNetwork, NewSocket
+from agent.system.checks.docker import run_docker
+from agent.system.checks.http import run_http
+from agent.system.checks.result import CheckResult
+from agent.system.checks.sockets import run_tcp, run_udp
 from mesh.model.check import CheckDefinition
 from mesh.model.urls import without_password
 
@@ -79,6 +79,6 @@ def _http2_types() -> Mapping[str, Http2Run]:
 
     The import takes about 50 ms and megabytes of memory, so call this only when needed, and in a thread.
     """
-    from agent.host.checks.types.http2 import run_grpc, run_h2ping
+    from agent.system.checks.http2 import run_grpc, run_h2ping
 
     return {"grpc": run_grpc, "h2ping": run_h2ping}

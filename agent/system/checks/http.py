@@ -9,9 +9,9 @@ from urllib.parse import quote, unquote, urljoin, urlsplit
 import msgspec
 import trio
 
-from agent.host.checks.types.connections import Connector
-from agent.host.checks.types.http_exchange import exchange
-from agent.host.checks.types.result import CheckResult
+from agent.system.checks.connections import Connector
+from agent.system.checks.http_exchange import exchange
+from agent.system.checks.result import CheckResult
 from agent.system.commands import Tail
 from agent.system.net.addresses import Address
 from agent.system.net.reasons import short_reason

@@ -4,9 +4,9 @@ import ssl
 
 import trio
 
-from agent.host.checks.types.connections import Connector
-from agent.host.checks.types.result import CheckResult
-from agent.host.checks.types.sockets import address_of
+from agent.system.checks.connections import Connector
+from agent.system.checks.result import CheckResult
+from agent.system.checks.sockets import address_of
 from agent.system.net.addresses import join_address
 from agent.system.net.reasons import short_reason
 from mesh.errors import ProtocolError
