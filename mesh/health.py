@@ -5,7 +5,7 @@ from typing import Literal
 
 import msgspec
 
-from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, Check, CheckStatus
+from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, Check, CheckCause, CheckStatus
 
 AggregatedStatus = Literal["passing", "warning", "critical", "maintenance"]
 
@@ -25,10 +25,12 @@ def aggregate(checks: Iterable[Check]) -> AggregatedStatus:
 
 
 class AliasResult(msgspec.Struct, frozen=True):
-    """The status and output of an alias check."""
+    """The result of an alias check."""
 
     status: CheckStatus
     output: str
+    cause: CheckCause = ""
+    is_repeatable: bool = False
 
 
 def alias_result(checks: Iterable[Check], *, target: str, target_exists: bool) -> AliasResult:

@@ -7,6 +7,7 @@ import msgspec
 
 from mesh.kubernetes.catalog import instance_labels
 from mesh.kubernetes.enrollment.accounts import listing_services
+from mesh.kubernetes.readiness import readiness_check_id
 from mesh.kubernetes.workload import INBOUND_PORT, OUTBOUND_PORT, Enrollment, Workload, WorkloadGateway, WorkloadService
 from mesh.model.catalog import DECLARED_TAGS, EDGE_KINDS, INBOUND_REDIRECT_PORT, INDIRECT_PORTS
 from mesh.model.ports import PORTS_MAX
@@ -38,11 +39,6 @@ class Instance(msgspec.Struct, frozen=True, kw_only=True):
 def id_prefix(workload: Workload) -> str:
     """Return the start of the service IDs of a pod."""
     return f"{workload.name[:_ID_PART_MAX]}-{workload.uid[:8]}-"
-
-
-def readiness_check_id(service_id: str) -> str:
-    """Return the ID of the TTL check that has an instance's readiness."""
-    return f"kubernetes:{service_id}"
 
 
 def instances_of(enrollment: Enrollment, address: str, *, is_remote: bool) -> Iterator[Instance]:

@@ -9,11 +9,20 @@ from mesh.model.catalog import Node, Service
 from mesh.names import fold
 
 CheckStatus = Literal["passing", "warning", "critical"]
-# Why a check is critical, where that changes which calls its instance gets (`mesh.model.last_resort`). Otherwise "".
+# Why a check is critical, where that changes which calls its instance gets (`mesh.model.last_resort`).
 CheckCause = Literal[
-    "", "maintenance", "port_closed", "unreported", "starting", "unhealthy_container", "stopping", "not_ready",
-    "terminating",
-]  # fmt: skip
+    "",  # no special cause
+    "maintenance",
+    "port_closed",  # a sidecar's application fails only the check of its own port
+    "unreported",  # a workload's new run has no result yet
+    "starting",  # a container's HEALTHCHECK has not passed yet
+    "unregistered",  # a unit's application has not registered itself yet
+    "unhealthy_container",  # its HEALTHCHECK fails, and `call_unhealthy_containers` is set
+    "stopping",  # a container or unit stops, restarts or drains
+    "not_ready",  # a pod
+    "terminating",  # a pod that still serves
+]
+NETWORK_CHECK_TYPES = frozenset(("http", "tcp", "udp", "grpc", "h2ping"))
 
 SERF_HEALTH_ID = "serfHealth"
 SERF_HEALTH_NAME = "Serf Health Status"
@@ -149,8 +158,8 @@ class Check(msgspec.Struct, frozen=True, gc=False):
     create_index: int = 0
     modify_index: int = 0
     gateway: GatewayReport | None = None  # only an agent sets it
-    cause: CheckCause | None = None  # likewise
-    is_repeatable: bool = False  # a worker can follow it while its agent is down; likewise
+    cause: CheckCause | None = None  # None unless an agent runs the check; read it with `cause_of`
+    is_repeatable: bool = False  # a worker can follow it while its agent is down; only an agent sets it
 
 
 def worst_status(checks: Iterable[Check]) -> CheckStatus:

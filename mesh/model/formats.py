@@ -39,7 +39,7 @@ class Level(IntEnum):
     LABEL_CALLERS = 130  # EntriesApply keeps the intentions of labels
     WITHDRAWN_LABELS = 136  # a withdrawal outlasts a restore, and the host that had the label
     AUTOMATIC_INTENTIONS_YIELD = 137  # to the primary's restrictions; a secondary's labels have their own
-    ONE_SET_OF_DEFAULTS = 138  # the built-in defaults are stored, and a restore migrates the backup's rows
+    ONE_SET_OF_DEFAULTS = 138  # the built-in defaults are stored, a restore migrates rows, and checks have causes
 
 
 LEVEL: Final = max(Level).value
@@ -47,7 +47,10 @@ LEVEL: Final = max(Level).value
 
 # The changes to the schema since `PREVIOUS`, each with its level. "Struct" is a new command or snapshot section,
 # "Struct.field" a new field, and "Struct.field=value" a new value of a Literal. The next release empties the table.
-ADDITIONS: Final[Mapping[str, Level]] = {}
+ADDITIONS: Final[Mapping[str, Level]] = {
+    "Check.cause": Level.ONE_SET_OF_DEFAULTS,
+    "Check.is_repeatable": Level.ONE_SET_OF_DEFAULTS,
+}
 
 
 def level_of(command: Command) -> int:

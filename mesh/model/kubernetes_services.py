@@ -4,15 +4,11 @@ from collections.abc import Mapping, Sequence
 from typing import Final
 
 from mesh.model.catalog import Service
-from mesh.model.check import SERF_HEALTH_ID, ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
 from mesh.names import fold, split_qualified_name
 
 DECLARING_KIND: Final = "service-traffic"
-# The output of the critical readiness check of a pod that can be a last resort.
-STILL_SERVING: Final = "The pod is terminating, and gets calls only while no other instance is healthy"
-NOT_READY: Final = "The pod is not ready, or is terminating"  # the same for any other pod
 # Keys of an instance's metadata: `cluster/node`, the node's `region/zone`, and a comma-separated list of the settings.
 NODE_KEY, LOCALITY_KEY, ROUTING_KEY = "kubernetes-node", "kubernetes-locality", "kubernetes-routing"
 CLIENT_IP, LOCAL, SAME_NODE, SAME_ZONE = "ClientIP", "Local", "PreferSameNode", "PreferSameZone"
@@ -58,17 +54,6 @@ def is_unmeshed(instance: Service) -> bool:
     """
     is_plain = not instance.kind and not instance.connect_native and SERVICE_ACCOUNT_KEY not in instance.meta
     return is_plain and is_from_kubernetes(instance) and NAMESPACE_KEY in instance.meta
-
-
-def is_still_serving(row: ServiceHealth) -> bool:
-    """Return whether an instance is critical only because its pod is terminating or its agent does not respond.
-
-    The workers of a hung agent keep serving. An alias check quotes the output of the pod's check.
-    """
-    critical = [check for check in row.checks if check.status == "critical"]
-    if [one.check_id for one in critical] == [SERF_HEALTH_ID]:
-        return is_from_kubernetes(row.service)
-    return bool(critical) and all(one.output.endswith(STILL_SERVING) for one in critical)
 
 
 def is_declaration(entry: ConfigEntry) -> bool:

@@ -30,10 +30,10 @@ Only connections with mTLS use a standby or a last resort, because another machi
 from typing import Final, Literal
 
 from mesh.model.catalog import SIDECAR_KIND
-from mesh.model.check import SERF_HEALTH_ID, SERVICE_MAINTENANCE_NAME, Check, ServiceHealth
+from mesh.model.cause_sentences import cause_of
+from mesh.model.check import SERF_HEALTH_ID, Check, CheckCause, ServiceHealth
 from mesh.model.envoy_rules import ENVOY_RULES_KEY
-from mesh.model.host_workloads import READY_CHECK_NAMES
-from mesh.model.kubernetes_services import NOT_READY, STILL_SERVING, is_from_kubernetes
+from mesh.model.kubernetes_services import is_from_kubernetes
 from mesh.model.reserved import maintenance_target
 
 Rank = Literal[
@@ -47,18 +47,11 @@ LAST_RESORTS: Final[tuple[Rank, ...]] = (*RUNNING_LAST_RESORTS, "silent", "stopp
 FAILING_CHECKS: Final[tuple[Rank, ...]] = ("doubtful", "starting", "failing")
 OUT_OF_SERVICE: Final[tuple[Rank, ...]] = ("terminating", "stopping", "unready", "withdrawn")  # even in panic mode
 
-# The output of the only check of a peer's instance, if that instance fails only in gossip.
-SILENT_AT_PEER: Final = "The agent does not respond, so the instance gets calls only while no other is healthy"
-# The end of the output of a sidecar's alias check, if its application fails only a TCP check of its own port.
-PORT_CLOSED: Final = " (only the check of its port fails)"
-# The same, if only Mesh's own judgement is against it. The next two end with this mark.
-STARTING: Final = " (it gets calls only while no other instance is healthy)"
-NOT_PASSED_YET: Final = f"Its own health check has not passed yet{STARTING}"
-STOPPING: Final = f"It is stopping or restarting{STARTING}"
-# The start of that output, if its application is in maintenance.
-IN_MAINTENANCE: Final = f'Aliased check "{SERVICE_MAINTENANCE_NAME}" failing'
-UNREPORTED: Final = " is starting"  # the end of the output of a workload's checks until their first result
-_ENDINGS: Final = SILENT_AT_PEER, STILL_SERVING, NOT_READY, PORT_CLOSED, STOPPING, STARTING
+# Only Mesh's own judgement is against a workload whose failing checks have these causes.
+EXCUSED_CAUSES: Final[frozenset[CheckCause]] = frozenset(
+    ("starting", "unregistered", "unhealthy_container", "stopping")
+)
+POD_CAUSES: Final[frozenset[CheckCause]] = frozenset(("not_ready", "terminating"))
 
 
 def rank_of(row: ServiceHealth, *, only_passing: bool = False) -> Rank:
@@ -68,21 +61,21 @@ def rank_of(row: ServiceHealth, *, only_passing: bool = False) -> Rank:
     if any(map(shows_maintenance, critical)) or not (warns or weights.passing):
         return "withdrawn"
     own = [check for check in critical if not _shows_silence(check)]
-    marks, has_agent = set(map(last_resort_mark, own)), len(own) == len(critical)
-    is_unready = bool(own) and (is_from_kubernetes(row.service) or not marks.isdisjoint((NOT_READY, STILL_SERVING)))
+    causes, has_agent = set(map(cause_of, own)), len(own) == len(critical)
+    is_unready = bool(own) and (is_from_kubernetes(row.service) or not causes.isdisjoint(POD_CAUSES))
     if warns and (only_passing or not weights.warning):
         return "unready" if is_unready else "failing"
     if not has_agent:
         return "unready" if is_unready else "silent" if _may_serve_alone(row, has_failed=bool(own)) else "failing"
     if not own:
         return "healthy"
-    if marks == {STOPPING}:
+    if causes == {"stopping"}:
         return "stopping"
-    if marks <= {STARTING, STOPPING}:
+    if causes <= EXCUSED_CAUSES:
         return "starting"
     if is_unready:
-        return "terminating" if marks == {STILL_SERVING} else "unready"
-    return "doubtful" if marks == {PORT_CLOSED} else "failing"
+        return "terminating" if causes == {"terminating"} else "unready"
+    return "doubtful" if causes == {"port_closed"} else "failing"
 
 
 def confirms_calls(row: ServiceHealth) -> bool:
@@ -111,18 +104,6 @@ def is_silent(row: ServiceHealth) -> bool:
     return rank_of(row) == "silent"
 
 
-def is_starting(output: str) -> bool:
-    """Return whether a check with this output only awaits a container's first HEALTHCHECK."""
-    return output.endswith(NOT_PASSED_YET)
-
-
-def is_in_transition(name: str, output: str) -> bool:
-    """Return whether a failing check with this name and output belongs to a workload's normal start or stop."""
-    # Any instance can have a closed port, but only of a workload does Mesh know that it runs.
-    endings = NOT_PASSED_YET, STOPPING, *((UNREPORTED, PORT_CLOSED) if name in READY_CHECK_NAMES.values() else ())
-    return output.endswith(endings)
-
-
 def as_last_resort(row: ServiceHealth) -> ServiceHealth:
     """Return an instance that may still serve without its critical checks, and any other row as it is."""
     if rank_of(row) not in LAST_RESORTS:
@@ -132,20 +113,8 @@ def as_last_resort(row: ServiceHealth) -> ServiceHealth:
 
 def shows_maintenance(check: Check) -> bool:
     """Return whether a check stands for the maintenance of a node, an instance or a sidecar's application."""
-    return maintenance_target(check.check_id) is not None or check.output.startswith(IN_MAINTENANCE)
+    return maintenance_target(check.check_id) is not None or cause_of(check) == "maintenance"
 
 
 def _shows_silence(check: Check) -> bool:
-    return check.check_id == SERF_HEALTH_ID or check.output == SILENT_AT_PEER
-
-
-def last_resort_mark(check: Check) -> str:
-    """Return the part of a check's output that decides its instance's rank, or ""."""
-    if check.output.startswith(IN_MAINTENANCE):
-        return IN_MAINTENANCE
-    return next((mark for mark in _ENDINGS if check.output.endswith(mark)), "")
-
-
-def without_marks(output: str) -> str:
-    """Return the output of a probe, in quotes if the application has made it look like one of these marks."""
-    return f'"{output}"' if output.endswith(_ENDINGS) or output.startswith(IN_MAINTENANCE) else output
+    return check.check_id == SERF_HEALTH_ID

@@ -5,7 +5,8 @@ from collections.abc import Iterable, Sequence
 import msgspec
 
 from mesh.model.catalog import SIDECAR_KIND
-from mesh.model.check import Check, CheckStatus, NodeHealth, ServiceHealth, worst_status
+from mesh.model.cause_sentences import cause_of
+from mesh.model.check import Check, CheckCause, CheckStatus, NodeHealth, ServiceHealth, worst_status
 from mesh.model.kubernetes_services import instance_version
 from mesh.model.last_resort import is_silent
 from mesh.model.slices import Sliced, batches, run_to_end
@@ -46,6 +47,7 @@ class FailingCheck(msgspec.Struct, frozen=True):
     name: str
     node: str
     output: str
+    cause: CheckCause = ""
 
 
 class ServiceSummary(msgspec.Struct, frozen=True):
@@ -232,4 +234,4 @@ def _failing_check(checks: Iterable[Check]) -> FailingCheck | None:
     worst = worst_status(rows)
     first = min((row for row in rows if row.status == worst), key=lambda row: (fold(row.node), fold(row.check_id)))
     output = first.output.strip().partition("\n")[0][:OUTPUT_LENGTH_MAX]
-    return FailingCheck(first.name or first.check_id, first.node, output)
+    return FailingCheck(first.name or first.check_id, first.node, output, cause_of(first))

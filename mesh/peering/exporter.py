@@ -11,7 +11,7 @@ from mesh.model.catalog import TERMINATING_KIND
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
 from mesh.model.intention import WILDCARD
-from mesh.model.last_resort import has_warning, is_silent, rank_of
+from mesh.model.last_resort import rank_of
 from mesh.model.node_ports import NODE_PORT_KEY, at_node_port
 from mesh.model.peering import EXPORTS_KIND, EXPORTS_NAME, exports_by_peer, peers_through_gateways
 from mesh.model.ports import AUTO
@@ -250,7 +250,6 @@ def _instance(row: ServiceHealth, *, has_address: bool) -> Instance:
         zone=node.meta.get("zone", ""),
         application_port=proxy.local_service_port if proxy else 0,
         ports=proxy.local_service_ports if proxy else service.ports,
-        is_silent=is_silent(row) and not has_warning(row),
         is_withdrawn=row.status == "critical" and rank_of(row) == "withdrawn",
     )
     return Instance(*_key_of(row), is_truncated=True) if is_too_large(instance) else instance

@@ -12,9 +12,8 @@ from msgspec.structs import replace
 
 from mesh.errors import LimitExceeded, ProtocolError
 from mesh.model.catalog import SIDECAR_KIND, TERMINATING_KIND, Node, Proxy, Service, Weights
-from mesh.model.check import Check, ServiceHealth
+from mesh.model.check import SERVICE_MAINTENANCE_NAME, SERVICE_MAINTENANCE_PREFIX, Check, ServiceHealth
 from mesh.model.command import ImportsApply, PeeringSet
-from mesh.model.last_resort import IN_MAINTENANCE, SILENT_AT_PEER
 from mesh.model.peering import Peering
 from mesh.model.ports import AUTO
 from mesh.model.remotes import (
@@ -262,8 +261,13 @@ def _row(name: str, instance: Instance, datacenter: str) -> ServiceHealth:
         f"{service.service_id}:{CHECK_NAME}",
         CHECK_NAME,
         instance.status,
-        output=IN_MAINTENANCE if instance.is_withdrawn else SILENT_AT_PEER if instance.is_silent else "",
         service_id=service.service_id,
         service_name=service.service,
     )
-    return ServiceHealth(node, service, (check,))
+    if not instance.is_withdrawn:
+        return ServiceHealth(node, service, (check,))
+    # The ID shows the maintenance. A cause would make callers ask the peer's sidecar to confirm calls.
+    maintenance = replace(
+        check, check_id=SERVICE_MAINTENANCE_PREFIX + service.service_id, name=SERVICE_MAINTENANCE_NAME
+    )
+    return ServiceHealth(node, service, (check, maintenance))

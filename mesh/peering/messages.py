@@ -77,7 +77,7 @@ class Open(msgspec.Struct, frozen=True, tag="open"):
 class Instance(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     """The part of an instance that callers need. `address` is empty if they must go through a mesh gateway.
 
-    `is_truncated` marks an instance that was too large to send. With `is_silent`, all checks pass but that of gossip.
+    `is_truncated` marks an instance that was too large to send.
     """
 
     node: str
@@ -94,7 +94,6 @@ class Instance(msgspec.Struct, frozen=True, omit_defaults=True, gc=False):
     application_port: int = 0  # of a sidecar
     ports: tuple[ServicePort, ...] = ()
     is_truncated: bool = False
-    is_silent: bool = False
     is_withdrawn: bool = False  # in maintenance, so not even panic mode may use it
 
 

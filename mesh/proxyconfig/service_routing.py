@@ -27,8 +27,8 @@ from mesh.model.kubernetes_services import (
     SAME_NODE,
     SAME_ZONE,
     is_from_kubernetes,
-    is_still_serving,
 )
+from mesh.model.last_resort import rank_of
 from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
 from mesh.proxyconfig.endpoints import endpoint_id
 from mesh.traffic.policy import HashPolicy
@@ -57,9 +57,13 @@ def with_service_routing(target: TargetConfig, rows: Sequence[ServiceHealth], no
 
 def _common_settings(rows: Sequence[ServiceHealth]) -> set[str]:
     pods = [row for row in rows if is_from_kubernetes(row.service)]
-    usable = [row for row in pods if row.status != "critical" or is_still_serving(row)] or pods
+    usable = [row for row in pods if row.status != "critical" or _is_still_serving(row)] or pods
     found = [set(row.service.meta.get(ROUTING_KEY, "").split(",")) for row in usable]
     return set.intersection(*found) if found else set()
+
+
+def _is_still_serving(row: ServiceHealth) -> bool:
+    return rank_of(row) in ("terminating", "silent")
 
 
 def _on_node(endpoints: Sequence[EndpointConfig], own: _Rows, node: str) -> tuple[EndpointConfig, ...]:
@@ -68,7 +72,7 @@ def _on_node(endpoints: Sequence[EndpointConfig], own: _Rows, node: str) -> tupl
     if any(one.healthy for one in kept):
         return kept
     return tuple(
-        replace(one, rank="last_resort") if one.id in own and is_still_serving(own[one.id]) else one for one in kept
+        replace(one, rank="last_resort") if one.id in own and _is_still_serving(own[one.id]) else one for one in kept
     )
 
 

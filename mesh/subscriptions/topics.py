@@ -6,13 +6,14 @@ from msgspec.structs import replace
 
 from mesh.model import query as q
 from mesh.model.catalog import INDIRECT_PORTS, Expose
+from mesh.model.cause_sentences import SENTENCES, cause_of
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.discovered import proof_in
-from mesh.model.last_resort import last_resort_mark
 from mesh.model.workload_ports import WORKLOAD_PORTS
 from mesh.proxy_settings import ProxySettings
 
-_PORT_KEYS: Final = (INDIRECT_PORTS, WORKLOAD_PORTS, ProxySettings.port_map.key)  # they decide which port is dialed
+# They decide which port is dialed, and how a call carries its condition.
+_CALLER_KEYS: Final = (INDIRECT_PORTS, WORKLOAD_PORTS, ProxySettings.port_map.key, ProxySettings.protocol.key)
 # The other queries are rare, or are woken by nearly every write.
 _SUBSCRIBABLE: Final = frozenset(
     {
@@ -59,13 +60,18 @@ def sidecar_row(row: object) -> object:
 def sidecar_instance(row: ServiceHealth) -> ServiceHealth:
     """Return an instance with only the fields that subset filters, load balancing and transparent mode read."""
     if (proxy := row.service.proxy) is not None:
-        config = {key: proxy.config[key] for key in _PORT_KEYS if key in proxy.config}
+        config = {key: proxy.config[key] for key in _CALLER_KEYS if key in proxy.config}
         proxy = replace(proxy, config=config, upstreams=(), expose=Expose())
     return ServiceHealth(
         replace(row.node, tagged_addresses={}, create_index=0, modify_index=0),
         replace(row.service, proxy=proxy, create_index=0, modify_index=0),
-        tuple(
-            Check("", one.check_id, one.name, one.status, proof_in(one), last_resort_mark(one), one.service_id)
-            for one in row.checks
-        ),
+        tuple(map(_sidecar_check, row.checks)),
     )
+
+
+def _sidecar_check(check: Check) -> Check:
+    sentence = SENTENCES.get(cause_of(check), "")  # for the agents of PREVIOUS, and for their checks
+    return Check(
+        "", check.check_id, check.name, check.status, proof_in(check), sentence, check.service_id,
+        cause=check.cause, is_repeatable=check.is_repeatable,
+    )  # fmt: skip

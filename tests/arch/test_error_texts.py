@@ -17,9 +17,8 @@ from agent.common.parsing import error_texts
 from mesh.ca.key_pairs import KEY_MISMATCH
 from mesh.errors import OverBudget
 from mesh.gateways import reports
+from mesh.model.cause_sentences import SENTENCES, UNREPORTED
 from mesh.model.discovered import PROOF_PREFIX
-from mesh.model.kubernetes_services import STILL_SERVING
-from mesh.model.last_resort import IN_MAINTENANCE, SILENT_AT_PEER, STARTING, UNREPORTED
 from mesh.model.users import ADDED_MARK
 from mesh.resources.validity import LEFT_OUT
 from mesh.workloads.compose_override import MARK
@@ -34,6 +33,7 @@ READERS = {
     "agent/migrations/data_dir.py",  # this and the next two read old stored data
     "agent/migrations/root/units.py",
     "mesh/state/migrations/resources.py",
+    "mesh/model/cause_sentences.py",  # the checks of PREVIOUS
     "mesh/proxy/sidecar_errors.py",  # the responses of Envoy, and of a peer's sidecars
 }
 
@@ -72,17 +72,10 @@ EXCEPTIONS = {
     "check.notes.startswith(PROOF_PREFIX)",
     "LEFT_OUT in note",
     "note.partition(LEFT_OUT)",
-    "one.output.endswith(STILL_SERVING)",
-    "check.output.endswith(mark)",
-    "output.endswith(NOT_PASSED_YET)",
-    "output.endswith(endings)",
-    "check.output.startswith(IN_MAINTENANCE)",
     "MARK in read_text(override)",
     "MARK not in read_text(override)",
     "MARK in former",
     "line.rstrip().endswith(MARK)",
-    "output.endswith(_ENDINGS)",
-    "output.startswith(IN_MAINTENANCE)",
     # A whole note, which the same process has set from the same constant
     "UNREADABLE in document.notes",
     "UNREADABLE not in document.notes",
@@ -245,11 +238,18 @@ def test_the_texts_that_other_releases_read_keep_their_wording():
     assert (reports.STARTING, reports.LISTENING, reports.NO_LISTENERS, reports.CHALLENGES, reports.CERTIFICATE) == (
         "The gateway is starting", "Listening on", "No listeners", "Has the ACME challenges", "Has the certificate",
     )  # fmt: skip
-    assert STILL_SERVING == "The pod is terminating, and gets calls only while no other instance is healthy"
-    assert SILENT_AT_PEER == "The agent does not respond, so the instance gets calls only while no other is healthy"
-    assert STARTING == " (it gets calls only while no other instance is healthy)"
+    last_resort = " (it gets calls only while no other instance is healthy)"
+    assert {
+        "maintenance": 'Aliased check "Service Maintenance Mode" failing',
+        "terminating": "The pod is terminating, and gets calls only while no other instance is healthy",
+        "not_ready": "The pod is not ready, or is terminating",
+        "port_closed": " (only the check of its port fails)",
+        "stopping": f"It is stopping or restarting{last_resort}",
+        "starting": f"Its own health check has not passed yet{last_resort}",
+        "unhealthy_container": last_resort,
+        "unregistered": last_resort,
+    } == SENTENCES
     assert UNREPORTED == " is starting"
-    assert IN_MAINTENANCE == 'Aliased check "Service Maintenance Mode" failing'
     assert MARK == "  # added by mesh compose"
     assert (LEFT_OUT, KEY_MISMATCH) == (" is left out: ", "tls: private key does not match public key")
     assert error_texts.retry_after_s(str(OverBudget(3))) == 3

@@ -122,6 +122,7 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/agent/service/register"): SERVICE,
     ("PUT", "/v1/agent/check/register"): {"CheckID": "c", "Name": "c", "TTL": "1h", "ServiceID": NAME},
     ("PUT", "/v1/agent/check/update/:id"): {"Status": "passing"},
+    ("PUT", "/v1/internal/pod-readiness/:id"): {"IsReady": True},
     ("PUT", "/v1/agent/proxy/owner/:id"): {"Owner": "worker"},
     ("PUT", "/v1/agent/workload/:id"): {"Service": "consul", "Kind": "unit"},  # invalid, so that no worker starts
     ("PUT", "/v1/agent/workloads/guest"): {"Service": NAME, "Kind": "container"},

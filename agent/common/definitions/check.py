@@ -11,7 +11,7 @@ from agent.common.parsing.strict_json import Fields
 from agent.system.net.addresses import split_address
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Service
-from mesh.model.check import Check, CheckDefinition, CheckStatus
+from mesh.model.check import NETWORK_CHECK_TYPES, Check, CheckDefinition, CheckStatus
 from mesh.model.duration import format_duration
 from mesh.model.reserved import is_reserved_check
 from mesh.model.urls import without_password
@@ -240,4 +240,6 @@ def check_row(definition: CheckDefinition, *, node: str, service: Service | None
         type=definition.type,
         interval=format_duration(definition.interval_s) if definition.interval_s else "",
         timeout=format_duration(definition.timeout_s) if definition.timeout_s else "",
+        cause="maintenance" if definition.type == "maintenance" else "",
+        is_repeatable=definition.type in NETWORK_CHECK_TYPES or definition.type == "maintenance",
     )

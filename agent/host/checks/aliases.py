@@ -10,32 +10,29 @@ from msgspec.structs import replace
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow
 from agent.host.services.local_state import LocalState
-from agent.system.checks.result import CheckResult
-from mesh.health import alias_result
+from mesh.health import AliasResult, alias_result
 from mesh.model.catalog import NodeServices
-from mesh.model.check import Check, CheckDefinition
+from mesh.model.cause_sentences import LAST_RESORT, cause_of
+from mesh.model.check import Check, CheckCause, CheckDefinition
 from mesh.model.host_workloads import ASIDE_SUFFIX, health_check_id, probe_check_id
-from mesh.model.last_resort import PORT_CLOSED, STARTING, STOPPING, last_resort_mark
+from mesh.model.last_resort import EXCUSED_CAUSES, POD_CAUSES, shows_maintenance
 from mesh.model.query import GetNodeServices, IndexedResult, ListNodeChecks
 from mesh.names import fold
 
 
 def local_aliases(
     definitions: Iterable[CheckDefinition], state: LocalState
-) -> Iterator[tuple[CheckDefinition, CheckResult]]:
+) -> Iterator[tuple[CheckDefinition, AliasResult]]:
     """Yield the definition and current result of each alias check whose target is on this node.
 
     An alias may mirror other aliases, even in a cycle. An alias is skipped if one of the checks that it mirrors has not
     run since the agent restarted.
     """
     rows: dict[str, Check] = {}
-    of_node = state.checks_of("")
     bearing: dict[str, list[str]] = {}  # alias ID -> IDs of the checks that it mirrors
     given = sorted(definitions, key=lambda one: one.check_id)
     for definition in given:
-        of_target = state.checks_of(definition.alias_service) if definition.alias_service else ()
-        of_target += state.application_checks(definition.alias_service)
-        found = {fold(check.check_id): check for check in (*of_node, *of_target)}
+        found = {fold(check.check_id): check for check in _mirrored(definition, state)}
         bearing[definition.check_id] = list(found)
         own_row = state.check(definition.check_id)
         assert own_row is not None, "a local alias is always registered"
@@ -56,52 +53,81 @@ def local_aliases(
             shown = [
                 rows[other] if _may_show(state, key, rows[other]) else _redact_check(rows[other]) for other in others
             ]
-            # Callers read these causes from the output.
-            shown.sort(key=lambda check: (check.type != "maintenance", last_resort_mark(check) != STOPPING))
+            # The output quotes the first, which should be the cause.
+            shown.sort(key=lambda check: (check.type != "maintenance", check.cause != "stopping"))
             result = alias_result(shown, target=_target(definition), target_exists=exists)
             before = rows[key]
             if result.status != before.status or not before.output:
                 is_final = is_final and result.status == before.status
                 rows[key] = replace(before, status=result.status, output=result.output)
     for key, (definition, others) in aliases.items():
-        critical = [rows[other] for other in others if rows[other].status == "critical"]
-        output = rows[key].output.removesuffix(PORT_CLOSED)
-        if not _only_rank(definition.alias_service, critical):  # the output quotes only the first
-            output = output.removesuffix(STARTING)
-        failing = [state.definition(check.check_id) for check in critical]
-        is_port_closed = failing and all(check and is_port_check(check, state) for check in failing)
-        if is_port_closed and _is_of_sidecar(definition, state):
-            output += PORT_CLOSED
-        yield definition, CheckResult(rows[key].status, output)
+        row, critical = rows[key], [rows[other] for other in others if rows[other].status == "critical"]
+        is_own = state.is_application_of(definition.service_id, definition.alias_service)
+        cause = _cause(definition.alias_service, critical, state) if is_own else ""
+        output = row.output if cause in EXCUSED_CAUSES else row.output.removesuffix(LAST_RESORT)
+        yield definition, AliasResult(row.status, output, cause, _is_repeatable(definition, state))
 
 
-def _only_rank(service_id: str, critical: list[Check]) -> bool:
-    """Return whether an instance with these failing checks is still a last resort. A restart excuses its port."""
-    marks = {check.check_id: last_resort_mark(check) for check in critical}
+def _mirrored(alias: CheckDefinition, state: LocalState) -> tuple[Check, ...]:
+    target = alias.alias_service
+    return *state.checks_of(""), *(state.checks_of(target) if target else ()), *state.application_checks(target)
+
+
+def is_local(alias: CheckDefinition, state: LocalState) -> bool:
+    """Return whether the target of an alias check is on this node."""
+    return fold(alias.alias_node) in ("", fold(state.node_name))
+
+
+def _is_repeatable(alias: CheckDefinition, state: LocalState) -> bool:
+    """Return whether all checks that a local alias mirrors are repeatable, also those behind other local aliases."""
+    waiting, seen = [alias], {fold(alias.check_id)}
+    while waiting:
+        current = waiting.pop()
+        if current.alias_service and state.service(current.alias_service) is None:
+            return False
+        for check in _mirrored(current, state):
+            other = state.definition(check.check_id) if check.type == "alias" else None
+            if other is None or not is_local(other, state):
+                if not check.is_repeatable:
+                    return False
+            elif fold(check.check_id) not in seen:
+                seen.add(fold(check.check_id))
+                waiting.append(other)
+    return True
+
+
+def _cause(service_id: str, critical: list[Check], state: LocalState) -> CheckCause:
+    """Return the cause of a sidecar's alias, from the critical checks of its application and its node."""
+    causes = {check.check_id: cause_of(check) for check in critical}
+    if "maintenance" in causes.values():
+        return "maintenance"
     workload_id = service_id.removesuffix(ASIDE_SUFFIX)
-    if marks.get(health_check_id(workload_id)) == STOPPING:
-        marks.pop(probe_check_id(workload_id), None)
+    if causes.get(health_check_id(workload_id)) in ("stopping", "unreported"):  # a restart excuses the port
+        causes.pop(probe_check_id(workload_id), None)
         for check in critical:  # and the checks that its application has registered
-            if fold(check.service_id) not in ("", fold(service_id)) and check.type != "maintenance":
-                del marks[check.check_id]
-    return all(mark in (STARTING, STOPPING) for mark in marks.values())
+            if fold(check.service_id) not in ("", fold(service_id)):
+                del causes[check.check_id]
+    found = set(causes.values())
+    if found == {""}:
+        failing = (state.definition(check.check_id) for check in critical)
+        return "port_closed" if all(check and is_port_check(check, state) for check in failing) else ""
+    if len(found) == 1:
+        return found.pop()
+    if "stopping" in found and found <= EXCUSED_CAUSES:
+        return "stopping"
+    return "" if found.isdisjoint(POD_CAUSES) else "not_ready"
 
 
 def is_port_check(definition: CheckDefinition, state: LocalState) -> bool:
     """Return whether a check passes as soon as its service listens, so that a call shows as much as the check."""
     if definition.type == "ttl":
-        return definition.check_id == probe_check_id(definition.service_id)
+        row = state.check(definition.check_id)  # only Mesh's own TTL checks are repeatable
+        return definition.check_id == probe_check_id(definition.service_id) and row is not None and row.is_repeatable
     service = state.service(definition.service_id) if definition.type == "tcp" else None
     if service is None or definition.tcp_use_tls or definition.success_before_passing > 1:
         return False
     host, _, port = definition.tcp.rpartition(":")
     return port == str(service.port) and host.strip("[]") in ("127.0.0.1", "::1", "localhost", service.address)
-
-
-def _is_of_sidecar(alias: CheckDefinition, state: LocalState) -> bool:
-    service = state.service(alias.service_id)
-    proxy = None if service is None else service.proxy
-    return proxy is not None and fold(proxy.destination_service_id) == fold(alias.alias_service)
 
 
 def _may_show(state: LocalState, alias_id: str, check: Check) -> bool:
@@ -127,14 +153,17 @@ class RemoteAlias:
         self,
         definition: CheckDefinition,
         node_name: str,
-        report: Callable[[CheckResult], None],
+        report: Callable[[AliasResult], None],
         *,
         shows_output: bool = True,
+        is_own: bool = False,
     ) -> None:
         """Create the alias check on the local node `node_name`. `report` is called with each result.
 
         If `shows_output` is false, the results omit the name and output of the failing check on the other node.
+        `is_own` means that the check belongs to a proxy of the target, which then shares the target's maintenance.
         """
+        self._is_own = is_own
         self._shows_output = shows_output
         self._definition = definition
         self._own = fold(node_name), fold(definition.check_id)
@@ -163,13 +192,15 @@ class RemoteAlias:
         found, target = self._services.value, fold(self._definition.alias_service)
         names = {fold(service.service_id) for service in found.services} if found is not None else set()
         exists = found is not None and (not target or target in names)
-        others = [
-            check if self._shows_output else _redact_check(check)
+        mirrored = [
+            check
             for check in self._checks.value
             if fold(check.service_id) in ("", target) and (fold(check.node), fold(check.check_id)) != self._own
         ]
+        others = mirrored if self._shows_output else map(_redact_check, mirrored)
         result = alias_result(others, target=_target(self._definition), target_exists=exists)
-        self._report(CheckResult(result.status, result.output))
+        is_withdrawn = self._is_own and any(one.status == "critical" and shows_maintenance(one) for one in mirrored)
+        self._report(replace(result, cause="maintenance") if is_withdrawn else result)
 
 
 def _target(definition: CheckDefinition) -> str:

@@ -12,7 +12,7 @@ import trio
 
 from agent.cluster.state.backend import Backend
 from agent.common.definitions import SIDECAR_SUFFIX
-from agent.host.checks.aliases import RemoteAlias, is_port_check, local_aliases
+from agent.host.checks.aliases import RemoteAlias, is_local, is_port_check, local_aliases
 from agent.host.checks.exposed import ExposedChecks
 from agent.host.checks.namespace_sockets import NOT_SENT, NamespaceSockets
 from agent.host.services.entries import truncate_output
@@ -29,9 +29,8 @@ from agent.system.runtime import Runtime
 from agent.system.ticks import tick_after
 from mesh.acl.ports import in_network_namespace, port_use
 from mesh.errors import MeshError, NotFound, Refused, StorageFailed
-from mesh.health import Thresholds
-from mesh.model.check import DEFAULT_CHECK_SUFFIX, CheckDefinition, CheckStatus
-from mesh.model.last_resort import without_marks
+from mesh.health import AliasResult, Thresholds
+from mesh.model.check import DEFAULT_CHECK_SUFFIX, CheckCause, CheckDefinition, CheckStatus
 from mesh.names import fold
 from mesh.proxyconfig.inputs import ExposedCheck
 
@@ -132,8 +131,10 @@ class CheckRunner:
             unsubscribe()
         raise AssertionError("the loop above ends only by cancellation")
 
-    async def heartbeat(self, check_id: str, *, status: CheckStatus, output: str) -> None:
-        """Record an application's update of its TTL check, and restart the TTL.
+    async def heartbeat(
+        self, check_id: str, *, status: CheckStatus, output: str, cause: CheckCause = "", is_repeatable: bool = False
+    ) -> None:
+        """Record an update of a TTL check, and restart the TTL. Only Mesh itself gives a cause or `is_repeatable`.
 
         Raises NotFound if the check does not exist, and Refused if it is not a TTL check.
         """
@@ -143,7 +144,7 @@ class CheckRunner:
         if definition.type != "ttl":
             raise Refused(f'CheckID "{check_id}" does not have associated TTL')
         output = truncate_output(output, self._state.output_bytes_max(definition))
-        self._state.update_check(check_id, status=status, output=output)
+        self._state.update_check(check_id, status=status, output=output, cause=cause, is_repeatable=is_repeatable)
         job = self._jobs.get(fold(check_id))
         if job is not None:
             job.expires_at = self._runtime.now() + definition.ttl_s
@@ -226,7 +227,7 @@ class CheckRunner:
             case "ttl":
                 nursery.start_soon(self._run_ttl, job)
             case "alias":
-                if not self._is_local(definition):
+                if not is_local(definition, self._state):
                     nursery.start_soon(self._run_remote_alias, job)
             case "maintenance":
                 pass
@@ -238,11 +239,8 @@ class CheckRunner:
 
     def _tables_of(self, definition: CheckDefinition) -> Iterator[tuple[dict[str, set[str]], str]]:
         yield self._jobs_of, fold(definition.service_id)
-        if definition.type == "alias" and self._is_local(definition):
+        if definition.type == "alias" and is_local(definition, self._state):
             yield self._aliases_of, fold(definition.alias_service)
-
-    def _is_local(self, definition: CheckDefinition) -> bool:
-        return fold(definition.alias_node) in ("", fold(self._node_name))
 
     def _note_critical(self, services: Iterable[str]) -> None:
         """Record when these services' checks became critical, for DeregisterCriticalServiceAfter."""
@@ -337,7 +335,7 @@ class CheckRunner:
             if row := self._state.check(definition.check_id):
                 self._report(definition, CheckResult(row.status, NOT_SENT))
         elif status := thresholds.record(result.status):
-            self._report(definition, CheckResult(status, without_marks(result.output)))
+            self._report(definition, CheckResult(status, result.output))
 
     async def _run_once(self, definition: CheckDefinition) -> CheckResult | None:
         """Return the result, or None if Mesh itself could not send the probe."""
@@ -388,11 +386,14 @@ class CheckRunner:
     def _first_run_s(self, definition: CheckDefinition) -> float:
         return min(definition.interval_s, max(FIRST_RUN_S_MAX, len(self._new) / NEW_RUNS_PER_S))
 
-    def _report(self, definition: CheckDefinition, result: CheckResult) -> None:
+    def _report(self, definition: CheckDefinition, result: CheckResult | AliasResult) -> None:
         before = self._state.check(definition.check_id)
         if before is not None and before.status != result.status:
             _LOG.info("check %s is now %s", definition.check_id, result.status)
-        self._state.update_check(definition.check_id, status=result.status, output=result.output)
+        if isinstance(result, AliasResult):
+            self._state.update_alias(definition.check_id, result)
+        else:
+            self._state.update_check(definition.check_id, status=result.status, output=result.output)
 
     # -- ttl
 
@@ -433,7 +434,8 @@ class CheckRunner:
 
     async def _run_remote_alias(self, job: _Job) -> None:
         report, shows_output = partial(self._report, job.definition), self._state.reads_all(job.definition.check_id)
-        alias = RemoteAlias(job.definition, self._node_name, report, shows_output=shows_output)
+        is_own = self._state.is_application_of(job.definition.service_id, job.definition.alias_service)
+        alias = RemoteAlias(job.definition, self._node_name, report, shows_output=shows_output, is_own=is_own)
         with job.scope:
             await alias.run(self._backend, random.Random(self._rng.random()))
 

@@ -15,6 +15,7 @@ from mesh.acl.tenants import UNLIMITED, Tenant
 from mesh.errors import InvalidRequest
 from mesh.model.authors import Grant
 from mesh.model.catalog import Service
+from mesh.model.cause_sentences import cause_of
 from mesh.model.check import Check, CheckDefinition
 from mesh.model.host_workloads import KIND_KEY
 from mesh.model.owners import registered_owner
@@ -82,6 +83,14 @@ class CheckEntry(msgspec.Struct, frozen=True):
     source: Source
     with_service: bool
     grant: Grant | None = None
+
+
+def with_result(row: Check, former: Check) -> Check:
+    """Return a check with the result of a former row. Causes do not carry over to another type of check."""
+    row = replace(row, status=former.status, output=former.output, gateway=former.gateway)
+    if row.type != former.type or row.type not in ("ttl", "alias", ""):
+        return row
+    return replace(row, cause=cause_of(former), is_repeatable=former.is_repeatable)
 
 
 def is_reserved(service: Service) -> bool:

@@ -22,7 +22,7 @@ from agent.system.logs.repeats import RepeatedLog
 from mesh.errors import StorageFailed
 from mesh.model.authors import Author, Grant
 from mesh.model.catalog import Service
-from mesh.model.check import CheckDefinition, CheckStatus
+from mesh.model.check import CheckCause, CheckDefinition, CheckStatus
 
 FILE_BYTES_MAX = 16 * 1024 * 1024
 RETRY_S = 10.0  # for deferred writes
@@ -63,6 +63,8 @@ class StoredResult(msgspec.Struct, frozen=True):
     status: CheckStatus
     output: str
     expires_at_s: float
+    cause: CheckCause | None = None  # None in the files of PREVIOUS
+    is_repeatable: bool = False
 
 
 class StoredPorts(msgspec.Struct, frozen=True):

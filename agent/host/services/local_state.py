@@ -25,6 +25,7 @@ from agent.host.services.entries import (
     reject_network_namespace,
     service_tenant,
     truncate_output,
+    with_result,
 )
 from agent.host.services.local_files import FileChange, LocalFiles, StoredCheck, StoredResult, StoredService
 from agent.host.services.redirected_ports import RedirectedPorts, is_claimed
@@ -37,10 +38,12 @@ from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.tenants import AGENT, UNLIMITED, Tenant, Tenants, separate_key
 from mesh.errors import Code, InvalidRequest, LimitExceeded, NotFound, Refused
 from mesh.gateways.reports import CHECK_NAME as GATEWAY_CHECK
+from mesh.health import AliasResult
 from mesh.model.acl import secret_digest
 from mesh.model.authors import Author
 from mesh.model.catalog import SIDECAR_KIND, Service
-from mesh.model.check import Check, CheckDefinition, CheckStatus, GatewayReport
+from mesh.model.cause_sentences import cause_of, with_sentence
+from mesh.model.check import Check, CheckCause, CheckDefinition, CheckStatus, GatewayReport
 from mesh.model.host_workloads import ASIDE_SUFFIX, KIND_KEY, LISTED_AS_KEY, SUPERSEDED_KEY
 from mesh.model.workload_ports import only_calls
 from mesh.names import fold
@@ -250,6 +253,15 @@ class LocalState:
         """Return the ID of a workload's own entry."""
         sidecar = self._services.get(fold(workload_id + SIDECAR_SUFFIX))
         return (sidecar and sidecar.stored.sidecar_of) or workload_id
+
+    def is_application_of(self, proxy_id: str, service_id: str) -> bool:
+        """Return whether a proxy is the sidecar of a service."""
+        entry = self._services.get(fold(proxy_id))
+        if entry is None or entry.stored.service.proxy is None or not service_id:
+            return False
+        return fold(service_id) in map(
+            fold, (entry.stored.sidecar_of, entry.stored.service.proxy.destination_service_id)
+        )
 
     def application_checks(self, service_id: str) -> tuple[Check, ...]:
         """Return the checks of the registration that is listed in the place of a unit's entry."""
@@ -637,9 +649,16 @@ class LocalState:
         self._notify((fold(entry.definition.service_id),), redefined=True)
 
     def update_check(
-        self, check_id: str, *, status: CheckStatus, output: str, gateway: GatewayReport | None = None
+        self,
+        check_id: str,
+        *,
+        status: CheckStatus,
+        output: str,
+        cause: CheckCause = "",
+        is_repeatable: bool | None = None,
+        gateway: GatewayReport | None = None,
     ) -> None:
-        """Record a check's result. Does nothing if the check was deregistered."""
+        """Record a check's result, and `is_repeatable` unless that is None. Does nothing for a deregistered check."""
         key = fold(check_id)
         entry = self._checks.get(key)
         if entry is None:
@@ -649,21 +668,31 @@ class LocalState:
         output = (
             "" if self.discards_output else truncate_output(output, self._check_output_bytes_max + OUTPUT_FRAME_BYTES)
         )
-        row = replace(entry.row, status=status, output=output, gateway=gateway)
-        if row != entry.row or was_unproven:
+        former = entry.row
+        is_repeatable = former.is_repeatable if is_repeatable is None else is_repeatable
+        row = replace(former, status=status, output=with_sentence(output, cause), gateway=gateway)
+        row = replace(row, cause=cause, is_repeatable=is_repeatable)
+        if row != former or was_unproven:
             self._checks[key] = replace(entry, row=row)
-            only_output = status == "passing" == entry.row.status and not was_unproven and row.name != GATEWAY_CHECK
+            still_passes = status == "passing" == former.status and is_repeatable == former.is_repeatable
+            only_output = still_passes and not was_unproven and row.name != GATEWAY_CHECK
             self._notify((fold(entry.definition.service_id),), only_output=only_output)
 
+    def update_alias(self, check_id: str, result: AliasResult) -> None:
+        status, output = result.status, result.output
+        self.update_check(
+            check_id, status=status, output=output, cause=result.cause, is_repeatable=result.is_repeatable
+        )
+
     def adopt_results(self, rows: Iterable[Check]) -> None:
-        """Copy the catalog's status and output into the checks that have not run since a restart."""
+        """Copy the catalog's results into the checks that have not run since a restart."""
         changed: set[str] = set()
         for row in rows if self._unproven else ():
             key = fold(row.check_id)
             entry = self._checks.get(key)
             if entry is None or key not in self._unproven:
                 continue
-            adopted = replace(entry.row, status=row.status, output=row.output, gateway=row.gateway)
+            adopted = with_result(entry.row, row)
             if adopted != entry.row:
                 changed.add(fold(entry.definition.service_id))
             self._checks[key] = replace(entry, row=adopted)
@@ -697,7 +726,8 @@ class LocalState:
         entry = self._checks.get(fold(check_id))
         if entry is None:
             return
-        result = StoredResult(entry.row.check_id, entry.row.status, entry.row.output, expires_at_s)
+        row = entry.row
+        result = StoredResult(row.check_id, row.status, row.output, expires_at_s, row.cause, row.is_repeatable)
         owner = self._services.get(fold(entry.definition.service_id))
         await self._write(owner, [self._files.result(fold(check_id), result)], durable=False)
 
@@ -708,7 +738,7 @@ class LocalState:
         earlier = self._checks.get(fold(definition.check_id))
         # Re-registering a service must not flap its health. A separately registered check may set a new status.
         if earlier is not None and (with_service or not definition.status):
-            row = replace(row, status=earlier.row.status, output=earlier.row.output, gateway=earlier.row.gateway)
+            row = with_result(row, earlier.row)
         return CheckEntry(definition, row, source, with_service)
 
     def _without_check(self, entry: CheckEntry) -> ServiceEntry | None:
@@ -824,8 +854,10 @@ class LocalState:
             # A clock set back must not stretch a result beyond one TTL.
             if entry is None or not now_s < result.expires_at_s <= now_s + entry.definition.ttl_s:
                 continue
-            row = replace(entry.row, status=result.status, output=result.output)
-            self._checks[key] = replace(entry, row=row)
+            row = replace(entry.row, status=result.status, output=result.output, cause=result.cause)
+            self._checks[key] = replace(
+                entry, row=replace(row, cause=cause_of(row), is_repeatable=result.is_repeatable)
+            )
             self._restored_expiries[key] = result.expires_at_s
 
 

@@ -42,11 +42,11 @@ class Executor:
             case outputs.SetHandshakes():
                 state.set_meta(effect.workload_id + SIDECAR_SUFFIX, HANDSHAKES_KEY, effect.value)
             case outputs.FailCheck():
-                state.update_check(effect.check_id, status="critical", output=effect.output)
+                state.update_check(effect.check_id, status="critical", output=effect.output, cause=effect.cause)
             case outputs.MirrorChecks():
                 alias = state.definition(f"service:{effect.workload_id}{SIDECAR_SUFFIX}")
                 for definition, result in local_aliases([alias] if alias else [], state):
-                    state.update_check(definition.check_id, status=result.status, output=result.output)
+                    state.update_alias(definition.check_id, result)
             case outputs.HurryCheck():
                 self._checks.hurry(effect.check_id)
             case outputs.Log():
@@ -69,7 +69,13 @@ class Executor:
                 self.store_record(workload_id)
             case outputs.ReportHealth():
                 for result in write.results:
-                    await self._checks.heartbeat(result.check_id, status=result.status, output=result.output)
+                    await self._checks.heartbeat(
+                        result.check_id,
+                        status=result.status,
+                        output=result.output,
+                        cause=result.cause,
+                        is_repeatable=result.is_repeatable,
+                    )
             case outputs.AddMark():
                 await self._add_mark(write)
             case outputs.RemoveMark():
@@ -91,7 +97,9 @@ class Executor:
         check = CheckDefinition(name=mark.name, check_id=mark.check_id, service_id=mark.service_id, status="critical")
         with suppress(NotFound):  # its service has just been deregistered
             await self._state.add_check(check, source="config")  # this source is not persisted
-        self._state.update_check(mark.check_id, status="critical", output=mark.output)
+        self._state.update_check(
+            mark.check_id, status="critical", output=mark.output, cause=mark.cause, is_repeatable=True
+        )
 
     async def _register(self, write: outputs.Register) -> None:
         state, workload_id, wanted = self._state, write.workload_id, write.registration

@@ -2,8 +2,9 @@
 
 from typing import Final
 
+from mesh.model.cause_sentences import SENTENCES
+from mesh.model.check import CheckCause
 from mesh.model.host_workloads import WorkloadSpec, health_check_id, probe_check_id
-from mesh.model.last_resort import NOT_PASSED_YET, STARTING
 from mesh.workloads.crash_loop import CRASHES_MIN, CrashLoop
 from mesh.workloads.lifecycle.outputs import CheckResult
 from mesh.workloads.lifecycle.registrations import Link
@@ -11,7 +12,7 @@ from mesh.workloads.lifecycle.registrations import Link
 _UNREGISTERED: Final = "It has not registered itself; if it no longer does, remove the service and add it again"
 _OUTPUTS: Final = {
     "passing": "",
-    "starting": NOT_PASSED_YET,
+    "starting": SENTENCES["starting"],
     "unhealthy": "Its HEALTHCHECK fails",
     "critical": "It is not running, or its own health check does not pass",
 }
@@ -65,13 +66,24 @@ def _see_log(spec: WorkloadSpec) -> str:
 
 
 def health_result(workload_id: str, spec: WorkloadSpec, link: Link, *, calls_unhealthy: bool) -> CheckResult:
-    """Return the result of the check with the report of systemd or of the engine."""
+    """Return the result of the check with the report of systemd or of the engine.
+
+    A worker needs no such report, because a call's own connection shows whether the workload runs. But without
+    `calls_unhealthy`, a container's HEALTHCHECK may state a role.
+    """
     output = crash_of(spec) or _OUTPUTS[spec.health]
-    if spec.health == "starting" and link.awaits_registration and not crash_of(spec):
-        output = _UNREGISTERED + STARTING
+    cause: CheckCause = ""
+    if spec.health == "starting" and not crash_of(spec):
+        output, cause = (_UNREGISTERED, "unregistered") if link.awaits_registration else (output, "starting")
     elif spec.health == "unhealthy" and calls_unhealthy:
-        output += STARTING
-    return CheckResult(check_id=health_check_id(workload_id), status="critical" if output else "passing", output=output)
+        cause = "unhealthy_container"
+    return CheckResult(
+        check_id=health_check_id(workload_id),
+        status="critical" if output else "passing",
+        output=output,
+        cause=cause,
+        is_repeatable=calls_unhealthy or spec.kind != "container",
+    )
 
 
 def port_results(workload_id: str, spec: WorkloadSpec) -> tuple[CheckResult, ...]:

@@ -12,9 +12,10 @@ from typing import Final
 
 import msgspec
 
+from mesh.model.cause_sentences import SENTENCES
 from mesh.model.host_workloads import HOLD_KEY, WorkloadSpec, health_check_id, listed_mark_id, probe_check_id
 from mesh.model.internal_errors import Isolation
-from mesh.model.last_resort import STARTING, STOPPING, last_resort_mark
+from mesh.model.last_resort import EXCUSED_CAUSES
 from mesh.model.port_lists import format_handshakes
 from mesh.model.remotes import SIDECAR_SUFFIX
 from mesh.proxy.hold_report import HoldReport
@@ -61,11 +62,9 @@ class Holds:
     def signal(self, instance: Instance, spec: WorkloadSpec, now: float) -> None:
         """Begin or continue a restart, if the workload serves calls and may hold them."""
         workload_id, process = instance.workload_id, self._process(instance, spec)
-        marks, settings = (
-            set(map(last_resort_mark, self._host.failing_checks(workload_id))),
-            self._host.settings(workload_id),
-        )
-        is_serving = process.id and process.listening and marks <= {STARTING, STOPPING}
+        settings = self._host.settings(workload_id)
+        causes = {check.cause for check in self._host.failing_checks(workload_id)}
+        is_serving = process.id and process.listening and causes <= EXCUSED_CAUSES
         may_hold = spec.meta.get(HOLD_KEY) != "false" and (settings.hold_requests_ms or settings.hold_connections_ms)
         if instance.hold:
             instance.hold.restart.receive_signal(now)
@@ -170,7 +169,7 @@ class Holds:
         hold.logged.update(handshakes.items())
         self._emit(SetHold(sidecar_port=port, config=shown[0]))
         self._emit(SetHandshakes(workload_id=workload_id, value=shown[1]))
-        self._emit(FailCheck(check_id=health_check_id(workload_id), output=STOPPING))
+        self._emit(FailCheck(check_id=health_check_id(workload_id), output=SENTENCES["stopping"], cause="stopping"))
         self._emit(MirrorChecks(workload_id=workload_id))
 
     def held_ports(

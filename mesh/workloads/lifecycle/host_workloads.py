@@ -132,7 +132,7 @@ class HostWorkloads:
         (self._portless.add if spec.registers_port and not spec.ports else self._portless.discard)(workload_id)
         if spec.health == "critical" and registered:  # no write in flight may delay this
             output = health_result(workload_id, spec, Link(), calls_unhealthy=False).output
-            self.effects.append(FailCheck(check_id=health_check_id(workload_id), output=output))
+            self.effects.append(FailCheck(check_id=health_check_id(workload_id), output=output, cause=""))
             self.holds.publish(workload_id, now)
         return Update.CHANGE
 

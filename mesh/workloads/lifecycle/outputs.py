@@ -7,7 +7,7 @@ import msgspec
 
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.catalog import Service
-from mesh.model.check import CheckStatus
+from mesh.model.check import CheckCause, CheckStatus
 from mesh.model.host_workloads import WorkloadSpec
 from mesh.proxy.sidecar_config import HoldConfig
 from mesh.workloads.lifecycle.registrations import Link
@@ -56,6 +56,8 @@ class CheckResult(msgspec.Struct, frozen=True, kw_only=True):
     check_id: str
     status: CheckStatus
     output: str = ""
+    cause: CheckCause = ""
+    is_repeatable: bool = True
 
 
 class ReportHealth(msgspec.Struct, frozen=True, kw_only=True):
@@ -73,6 +75,7 @@ class AddMark(msgspec.Struct, frozen=True, kw_only=True):
     service_id: str
     name: str
     output: str
+    cause: CheckCause
 
 
 class RemoveMark(msgspec.Struct, frozen=True, kw_only=True):
@@ -131,6 +134,7 @@ class FailCheck(msgspec.Struct, frozen=True, kw_only=True):
 
     check_id: str
     output: str
+    cause: CheckCause
 
 
 class MirrorChecks(msgspec.Struct, frozen=True, kw_only=True):

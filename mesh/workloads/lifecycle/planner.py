@@ -11,6 +11,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from mesh.model.catalog import Service
+from mesh.model.cause_sentences import SENTENCES, UNREPORTED
 from mesh.model.check import SERVICE_MAINTENANCE_PREFIX
 from mesh.model.discovered import DISCOVERED_KEY
 from mesh.model.host_workloads import (
@@ -23,7 +24,6 @@ from mesh.model.host_workloads import (
     listed_mark_id,
     probe_check_id,
 )
-from mesh.model.last_resort import STOPPING, UNREPORTED
 from mesh.workloads.lifecycle.announcement import announced_spec
 from mesh.workloads.lifecycle.applications import Applications
 from mesh.workloads.lifecycle.health import crash_of, health_result, is_stopped, port_results
@@ -234,7 +234,9 @@ class Planner:
             instance.reached.clear()
             workload.reported = ()
             for check_id in (health_check_id(workload.id), probe_check_id(workload.id)):
-                self._emit(FailCheck(check_id=check_id, output=f"The {attempt.spec.kind}{UNREPORTED}"))
+                self._emit(
+                    FailCheck(check_id=check_id, output=f"The {attempt.spec.kind}{UNREPORTED}", cause="unreported")
+                )
         self._holds.publish(workload.id, now)
         if attempt.is_first and instance.record.maintenance:
             workload.resumed_maintenance = instance.record.maintenance
@@ -264,7 +266,7 @@ class Planner:
     def _health(self, workload: Workload, spec: WorkloadSpec) -> ReportHealth | None:
         if spec.health != "critical" and not (workload.accepted and workload.accepted.is_confirmed):
             return None
-        calls_unhealthy = spec.health == "unhealthy" and self._host.settings(workload.id).call_unhealthy_containers
+        calls_unhealthy = spec.kind == "container" and self._host.settings(workload.id).call_unhealthy_containers
         health = health_result(workload.id, spec, workload.link, calls_unhealthy=calls_unhealthy)
         results, shown = (health, *port_results(workload.id, spec)), self._host.check(health.check_id)
         is_shown = self._holds.of(workload.id) or (shown is not None and shown.status == health.status)
@@ -282,14 +284,15 @@ class Planner:
             check_id=drain_check_id(workload.id),
             service_id=registered.entry.service_id,
             name="Draining",
-            output=STOPPING,
+            output=SENTENCES["stopping"],
+            cause="stopping",
         )
         listed: AddMark | None = replace(
             drain, check_id=listed_mark_id(workload.id), service_id=workload.link.service_id
         )
         if spec and workload.link.service_id and self._is_unlistening(workload, spec, is_down=is_down):
             output = crash_of(spec) or f"{spec.name} {'is not running' if is_down else 'does not listen yet'}"
-            listed = listed and replace(listed, name="The unit is running", output=output)
+            listed = listed and replace(listed, name="The unit is running", output=output, cause="")
         elif is_down or not (workload.is_drained and workload.lists_drain and workload.link.service_id):
             listed = None
         own = drain if workload.is_drained and not is_down else None
@@ -300,7 +303,7 @@ class Planner:
         if is_down:  # at an open port, the registration can be that of a process outside the unit
             return not (spec.port_access != "closed" and spec.ports and self._host.has_listener(spec.ports[0]))
         shown = workload.marks.get(listed_mark_id(workload.id))
-        was_down = shown is not None and shown.output != STOPPING and shown.service_id == workload.link.service_id
+        was_down = shown is not None and shown.cause != "stopping" and shown.service_id == workload.link.service_id
         return was_down and not spec.is_listening
 
     def _mark(self, workload: Workload, check_id: str, wanted: AddMark | None) -> Write | None:

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.model.check import SERF_HEALTH_ID, Check
-from mesh.model.last_resort import IN_MAINTENANCE, PORT_CLOSED
 from mesh.proxy.sidecar_config import CONNECT_TIMEOUT_S
 from tests.support.resources.field_table import manifest
 from tests.support.sidecars.both_settings import in_both_settings
@@ -118,7 +117,7 @@ async def test_a_slow_instance_gets_fewer_calls_and_is_reported_with_its_latency
 @pytest.mark.parametrize("instances", [("sick",), ("good", "sick")])
 async def test_a_restarted_application_gets_calls_before_its_port_check_passes(autojump_clock, protocol, instances):
     async with calling(defaults(protocol), instances=instances) as mesh:
-        closed = Check("host", "alias", "alias", output=PORT_CLOSED, service_id="sick-sidecar-proxy")
+        closed = Check("host", "alias", "alias", cause="port_closed", service_id="sick-sidecar-proxy")
         await mesh.backend.apply(replace(mesh._rows["sick"], checks=(closed,)))
         await settle(1.0)
         assert await served(mesh, 4) == {instances[0]: 4}
@@ -132,10 +131,10 @@ def policy(**fields):
     return manifest("DestinationRule", {"host": "api", "trafficPolicy": fields})
 
 
-async def fail_check(mesh, instance, check_id="alias", output=""):
+async def fail_check(mesh, instance, check_id="alias", cause=None):
     """Give one instance a critical check. All share a node, so that of gossip is the instance's own here."""
     row = mesh._rows[instance]
-    check = Check("host", check_id, check_id, output=output, service_id=row.service.service_id)
+    check = Check("host", check_id, check_id, cause=cause, service_id=row.service.service_id)
     await mesh.backend.apply(replace(row, checks=(check,)))
     await settle(1.0)
 
@@ -144,11 +143,11 @@ async def fail_check(mesh, instance, check_id="alias", output=""):
 async def test_panic_mode_overrides_a_failing_check_but_not_maintenance(autojump_clock, is_default):
     rule = policy(outlierDetection={"minHealthPercent": 60})
     async with calling(defaults(), rule, instances=("good", "failing", "closed")) as mesh:
-        await fail_check(mesh, "closed", "maintenance", IN_MAINTENANCE)
+        await fail_check(mesh, "closed", "maintenance", "maintenance")
         await fail_check(mesh, "failing")
         assert (await served(mesh, 30)).keys() == {"good", "failing"}
-        await fail_check(mesh, "failing", output=IN_MAINTENANCE)
-        await fail_check(mesh, "good", "another", IN_MAINTENANCE)
+        await fail_check(mesh, "failing", cause="maintenance")
+        await fail_check(mesh, "good", "another", "maintenance")
         assert await served(mesh, 3) == {503: 3}
 
 
@@ -168,7 +167,7 @@ async def test_hashed_calls_stay_with_a_silent_instance(autojump_clock, is_defau
         (home,) = await served(mesh, 4)
         await fail_check(mesh, home, SERF_HEALTH_ID)
         assert await served(mesh, 4) == {home: 4}
-        await fail_check(mesh, home, output=PORT_CLOSED)
+        await fail_check(mesh, home, cause="port_closed")
         assert home not in await served(mesh, 4)
 
 

@@ -19,7 +19,6 @@ from mesh.kubernetes.sync.endpoints import EndpointSlice
 from mesh.kubernetes.workload import Enrollment
 from mesh.model.catalog import Node, VirtualIp
 from mesh.model.check import Check, ServiceHealth
-from mesh.model.kubernetes_services import STILL_SERVING
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.proxyconfig.virtual import VirtualListeners
@@ -30,7 +29,7 @@ from mesh.traffic.ports import TlsPolicy
 from tests.agent.host.sidecars.sidecar_inputs import facts
 
 ZONES = {"a1": "a", "a2": "a", "b1": "b", "c1": "c", "bare": ""}  # by node
-HEALTH = {"ready": ("passing", ""), "terminating": ("critical", STILL_SERVING), "unready": ("critical", "")}
+HEALTH = {"ready": ("passing", ""), "terminating": ("critical", "terminating"), "unready": ("critical", "")}
 LOCAL = {"internalTrafficPolicy": "Local"}
 CHAIN = compile_chain("api_shop", {}, datacenter="dc1")
 VIRTUAL = VirtualIp("api_shop", "240.0.0.1")
@@ -75,7 +74,7 @@ def rows(index, **states):
         ServiceHealth(
             Node(name, "10.0.0.1"),
             sidecar(index, pod(name=name, nodeName=name), f"10.1.0.{list(ZONES).index(name)}"),
-            (Check(name, "ready", "ready", HEALTH[state][0], output=HEALTH[state][1]),),
+            (Check(name, "ready", "ready", HEALTH[state][0], cause=HEALTH[state][1]),),
         )
         for name, state in states.items()
     )

@@ -17,8 +17,9 @@ from agent.system.error_isolation import isolate_request
 from agent.system.ticks import tick_after
 from mesh.errors import MeshError
 from mesh.kubernetes.cni.messages import Admitted
-from mesh.kubernetes.registration import Instance, readiness_check_id
-from mesh.model.kubernetes_services import NOT_READY, STILL_SERVING
+from mesh.kubernetes.readiness import Readiness
+from mesh.kubernetes.registration import Instance
+from mesh.model.cause_sentences import SENTENCES
 
 _LOG = logging.getLogger("mesh.kubernetes")
 
@@ -31,15 +32,13 @@ RETRY_S_MIN, RETRY_S_MAX = 0.1, 10.0
 CALLS_MAX: Final = 16
 UNSERVED_S: Final = 5.0  # a restarted agent needs a moment to find its workers, which serve meanwhile
 
-_Health = tuple[str, str]  # a check's status and output
-_READY: Final = "passing", "The pod is ready"
-_NOT_READY: Final = "critical", NOT_READY
-_FORMER: Final = (
-    "critical",
-    "The Service does not select this pod, which has its name only as an identity",
+_READY: Final = Readiness(is_ready=True, output="The pod is ready")
+_NOT_READY: Final = Readiness(output=SENTENCES["not_ready"], cause="not_ready")
+_FORMER: Final = Readiness(output="The Service does not select this pod, which has its name only as an identity")
+_TERMINATING: Final = Readiness(output=SENTENCES["terminating"], cause="terminating")
+_LEFT: Final = Readiness(
+    output=f"The Service no longer selects this pod. For its callers: {_TERMINATING.output}", cause="terminating"
 )
-_TERMINATING: Final = "critical", STILL_SERVING
-_LEFT: Final = "critical", f"The Service no longer selects this pod. For its callers: {STILL_SERVING}"
 _Step = Callable[[], Awaitable[None]]
 
 
@@ -57,7 +56,7 @@ class _Progress:
 
     registered: tuple[object, str] | None = None  # the body and the token
     registered_at: float = 0.0
-    health: _Health | None = None
+    health: Readiness | None = None
     unserved_since: float = math.inf
     error: str = ""
     backoff: Backoff = field(default_factory=lambda: Backoff(RETRY_S_MIN, RETRY_S_MAX))
@@ -166,12 +165,12 @@ class Registrar:
         await self._run_steps(removals.items())
         return bool(additions or removals)
 
-    def _health(self, instance: Instance, progress: _Progress, now: float) -> _Health | None:
+    def _health(self, instance: Instance, progress: _Progress, now: float) -> Readiness | None:
         """Return the state that the instance's check should have, or None to leave it as it is."""
         obstacle = self._why_not_ready(instance)
         progress.unserved_since = min(progress.unserved_since, now) if obstacle else math.inf
         if now >= progress.unserved_since + UNSERVED_S:
-            return "critical", f"The pod's proxy does not serve: {obstacle}"
+            return Readiness(output=f"The pod's proxy does not serve: {obstacle}")
         if instance.is_former:
             return _FORMER
         if not instance.is_ready:
@@ -219,9 +218,9 @@ class Registrar:
         progress.registered_at = trio.current_time()
         _LOG.info("registered %s", instance.service_id)
 
-    async def _report(self, instance: Instance, health: _Health) -> None:
-        path = f"/v1/agent/check/update/{quote(readiness_check_id(instance.service_id), safe='')}"
-        await self._agent.call("PUT", path, {"Status": health[0], "Output": health[1]}, token=instance.token)
+    async def _report(self, instance: Instance, health: Readiness) -> None:
+        path = f"/v1/internal/pod-readiness/{quote(instance.service_id, safe='')}"
+        await self._agent.call("PUT", path, msgspec.to_builtins(health))
         self._progress[instance.service_id].health = health
 
     async def _deregister(self, service_id: str) -> None:

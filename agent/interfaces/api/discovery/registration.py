@@ -15,6 +15,7 @@ from agent.common.definitions.fields import locality, ports, reject_tenancy, tag
 from agent.common.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest, Refused, format_problems
 from mesh.model.catalog import Node, Proxy, Service, ServiceKind, Weights
+from mesh.model.cause_sentences import with_sentence
 from mesh.model.check import Check, CheckDefinition, CheckStatus
 from mesh.model.command import Deregister, Register
 from mesh.names import fold
@@ -212,7 +213,7 @@ def _check(fields: Fields, node_name: str, service: Service | None) -> Check:
         name=name,
         status=cast(CheckStatus, fields.choice("Status", _STATUSES) or "critical"),
         notes=fields.text("Notes"),
-        output=fields.text("Output"),
+        output=with_sentence(fields.text("Output"), ""),
         service_id=service_id,
         service_name=of_service.service if of_service is not None else fields.text("ServiceName"),
         service_tags=of_service.tags if of_service is not None else fields.texts("ServiceTags"),

@@ -19,7 +19,7 @@ from agent.common.http.messages import (
     json_response,
     text_response,
 )
-from agent.common.http.permission import Precheck, by_agent, by_handler
+from agent.common.http.permission import AGENT, Precheck, by_agent, by_handler
 from agent.common.http.request import NOT_FOUND, ResponseSpec
 from agent.common.parsing.notices import collect_warnings
 from agent.common.parsing.strict_json import Fields
@@ -42,6 +42,7 @@ from agent.interfaces.api.common.json_forms import (
     weights_json,
 )
 from agent.interfaces.api.common.response_types import omit_empty
+from agent.interfaces.api.common.struct_bodies import struct_body, struct_schema
 from agent.interfaces.api.common.warnings import WARNING, warning_headers
 from agent.interfaces.api.query_descriptions import FLAG
 from agent.system.backoff import with_jitter
@@ -50,9 +51,11 @@ from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.host_tokens import is_host
 from mesh.errors import InvalidRequest, NotFound
 from mesh.health import AggregatedStatus, aggregate
+from mesh.kubernetes.readiness import Readiness, readiness_check_id
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.check import Check, CheckStatus
 from mesh.model.host_workloads import is_unlisted
+from mesh.model.kubernetes_services import is_from_kubernetes
 from mesh.model.owners import socket_namespace
 from mesh.model.remotes import SIDECAR_SUFFIX
 
@@ -404,6 +407,24 @@ class AgentServicesApi(Endpoints):
         if status not in get_args(CheckStatus):
             raise InvalidRequest(f"Invalid check status: '{status}'")
         return await self._update_ttl_check(request, cast(CheckStatus, status), fields.text("Output"))
+
+    @route(
+        "PUT /v1/internal/pod-readiness/:id",
+        "Set the readiness of a pod's instance. Only for the program that runs the agent of pods",
+        by_agent("agent", "write", AGENT),
+        body=(),
+        body_schema=partial(struct_schema, Readiness),
+        others=(NOT_FOUND,),
+    )
+    async def _pod_readiness(self, request: ApiRequest) -> ApiResponse:
+        readiness, service = struct_body(request, Readiness), self._state.service(request.captures["id"])
+        if service is None or not is_from_kubernetes(service):
+            raise unknown_service(request.captures["id"])
+        check_id = readiness_check_id(service.service_id)
+        status: CheckStatus = "passing" if readiness.is_ready else "critical"
+        await self._checks.heartbeat(check_id, status=status, output=readiness.output, cause=readiness.cause)
+        await self._written()
+        return empty_response()
 
     # -- health as a status code, for load balancers
 

@@ -26,10 +26,9 @@ from mesh.model.acl import Mode
 from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.change import Journal
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, ConfigEntry
-from mesh.model.host_workloads import CRASH_CHECK_NAME
-from mesh.model.last_resort import is_in_transition, is_starting
+from mesh.model.host_workloads import CRASH_CHECK_NAME, READY_CHECK_NAMES
 from mesh.model.query import GetAclMode, GetCatalogSummary, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
-from mesh.model.summary import ServiceSummary
+from mesh.model.summary import FailingCheck, ServiceSummary
 from mesh.names import fold
 from mesh.proxyconfig.virtual import namespaces_in
 from mesh.resources.names import Namespaces
@@ -208,7 +207,13 @@ def _state_since(service: ServiceSummary, journal: Journal, now_s: float) -> tup
 def _is_in_transition(service: ServiceSummary) -> bool:
     if service.failing is None or not service.instances.passing:
         return False
-    return all(is_in_transition(check.name, check.output) for check in (service.failing, *service.other_failing))
+    return all(map(_shows_start_or_stop, (service.failing, *service.other_failing)))
+
+
+def _shows_start_or_stop(check: FailingCheck) -> bool:
+    if check.cause == "port_closed":  # any instance can have a closed port, but only of a workload is the run known
+        return check.name in READY_CHECK_NAMES.values()
+    return check.cause in ("unreported", "starting", "stopping")
 
 
 def _state(service: ServiceSummary, protocol: str, since: tuple[float, bool]) -> ServiceState:
@@ -229,7 +234,7 @@ def _state(service: ServiceSummary, protocol: str, since: tuple[float, bool]) ->
         "FailingNode": service.failing.node if service.failing else "",
         "OtherFailing": [{"Name": one.name, "Node": one.node} for one in service.other_failing],
         "HasLastResort": bool(service.last_resorts),
-        "IsStarting": bool(service.failing and is_starting(service.failing.output) and service.instances.critical == 1),
+        "IsStarting": bool(service.failing and service.failing.cause == "starting" and service.instances.critical == 1),
         "IsDeploying": is_recent and _is_in_transition(service),
         "Versions": [
             {"Name": name, "Instances": one.total, "Critical": one.critical} for name, one in service.versions

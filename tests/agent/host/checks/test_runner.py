@@ -15,9 +15,9 @@ from agent.host.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from mesh.errors import NotFound, Refused, Unreachable
 from mesh.model.catalog import Node, Service
+from mesh.model.cause_sentences import SENTENCES, cause_of, for_previous
 from mesh.model.check import SERVICE_MAINTENANCE_NAME, SERVICE_MAINTENANCE_PREFIX, Check, CheckDefinition, CheckStatus
 from mesh.model.command import Register
-from mesh.model.last_resort import IN_MAINTENANCE, PORT_CLOSED, STOPPING, last_resort_mark
 from tests.support.agents.processes import wait_until
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
@@ -343,10 +343,10 @@ async def test_a_closed_port_of_the_service_is_marked_and_checked_often(
         await trio.sleep(40)
     await trio.sleep(31)
     assert host.status("service:proxy") == "critical"
-    assert host.output("service:proxy").endswith(PORT_CLOSED) == is_own_port
+    assert host.state.check("service:proxy").cause == ("port_closed" if is_own_port else "")
     await host.state.add_check(check_definition({"Name": "own", "ServiceID": "api", "TTL": "1h"}))
     await trio.sleep(1)
-    assert not host.output("service:proxy").endswith(PORT_CLOSED)
+    assert host.state.check("service:proxy").cause == ""
     with socket.create_server(("127.0.0.1", port)):
         await trio.sleep(1.1)
         assert (host.status("service:api") == "passing") == is_own_port
@@ -354,13 +354,19 @@ async def test_a_closed_port_of_the_service_is_marked_and_checked_often(
 
 async def test_an_alias_reports_maintenance_before_another_failure(host: Host, autojump_clock) -> None:
     await host.state.add_service(service_definition({"Name": "api", "Check": {"CheckID": "0", "TTL": "1h"}}))
-    await host.state.add_service(service_definition({"Name": "proxy", "Check": {"AliasService": "api"}}))
+    proxy = {
+        "Kind": "connect-proxy",
+        "Port": 1,
+        "Proxy": {"DestinationServiceName": "api", "DestinationServiceID": "api"},
+    }
+    await host.state.add_service(service_definition({"Name": "proxy", "Check": {"AliasService": "api"}, **proxy}))
     check_id = SERVICE_MAINTENANCE_PREFIX + "api"
     await host.state.add_check(
         CheckDefinition(name=SERVICE_MAINTENANCE_NAME, check_id=check_id, service_id="api", status="critical")
     )
     await trio.sleep(1)
-    assert last_resort_mark(host.state.check("service:proxy")) == IN_MAINTENANCE
+    assert host.state.check("service:proxy").cause == "maintenance"
+    assert host.output("service:proxy") == SENTENCES["maintenance"] + ": "
 
 
 @pytest.mark.parametrize(("name", "connects"), [("api responds", False), ("my own check", True)])
@@ -379,14 +385,16 @@ async def test_only_a_check_that_the_user_wrote_connects_to_a_listener(host: Hos
 async def test_the_response_of_an_application_cannot_make_it_a_last_resort(
     host: Host, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
+    stopping = SENTENCES["stopping"]
+
     async def respond(stream: trio.SocketStream) -> None:
         await stream.receive_some()
-        await stream.send_all(b"HTTP/1.1 500 X\r\nContent-Length: %d\r\n\r\n%b" % (len(STOPPING), STOPPING.encode()))
+        await stream.send_all(b"HTTP/1.1 500 X\r\nContent-Length: %d\r\n\r\n%b" % (len(stopping), stopping.encode()))
 
     (listener,) = await trio.open_tcp_listeners(0, host="127.0.0.1")
     await nursery.start(trio.serve_listeners, respond, [listener])
     url = f"http://127.0.0.1:{listener.socket.getsockname()[1]}/"
     await host.state.add_check(check_definition({"Name": "c", "HTTP": url, "Interval": "60s"}))
     await trio.sleep(FIRST_RUN_S_MAX + 0.1)
-    assert STOPPING in host.state.check("c").output
-    assert last_resort_mark(host.state.check("c")) == ""
+    assert stopping in host.state.check("c").output
+    assert host.state.check("c").cause == cause_of(for_previous(host.state.check("c"))) == ""

@@ -6,8 +6,6 @@ from msgspec.structs import replace
 from mesh.model.catalog import Node, Upstream, Weights
 from mesh.model.check import NODE_MAINTENANCE_ID, Check, ServiceHealth
 from mesh.model.command import Deregister, Register
-from mesh.model.kubernetes_services import NOT_READY, STILL_SERVING
-from mesh.model.last_resort import IN_MAINTENANCE, PORT_CLOSED, STARTING, STOPPING
 from mesh.model.remotes import GatewayAddress
 from mesh.proxyconfig.alternatives import has_alternative
 from mesh.proxyconfig.endpoints import endpoint_id, endpoint_of
@@ -20,7 +18,7 @@ from tests.support.state.peerings import exports, mesh_gateway, sidecar
 
 SILENT = Check("", "serfHealth", "Serf Health Status", "critical")
 FAILING, WARNING = Check("", "up", "up", "critical"), Check("", "up", "up", "warning")
-UNHEALTHY, DRAINED = (Check("", "alias", "alias", "critical", output=mark) for mark in (STARTING, STOPPING))
+UNHEALTHY, DRAINED = (Check("", "alias", "alias", "critical", cause=one) for one in ("unhealthy_container", "stopping"))
 MAINTENANCE = Check("", NODE_MAINTENANCE_ID, "maintenance", "critical")
 
 
@@ -84,20 +82,22 @@ async def test_a_silent_mesh_gateway_leads_to_the_healthy_instances(autojump_clo
     assert await called(backend, FAR) == nodes
 
 
-@pytest.mark.parametrize(("checks", "nodes"), [((SILENT,), ["n1"]), ((SILENT, MAINTENANCE), [])])
-async def test_a_peers_silent_instance_is_called_through_its_silent_gateway(autojump_clock, backend, checks, nodes):
+@pytest.mark.parametrize(("checks", "nodes"), [((), ["n1"]), ((SILENT,), []), ((SILENT, MAINTENANCE), [])])
+async def test_only_a_peers_healthy_instance_is_called_through_its_silent_gateway(
+    autojump_clock, backend, checks, nodes
+):
     pair, gateway = Pair(), with_checks(mesh_gateway("edge", 8443, "198.51.100.1"), SILENT)
     pair.east.write(with_checks(sidecar("n1"), *checks), gateway, exports("west", "api"))
     pair.sync()
     (row,), gateways = pair.imports()["api"], pair.west.store.remotes.clusters[pair.origin].gateways
-    assert (row.status, gateways) == ("critical", (GatewayAddress("198.51.100.1", 8443),))
+    assert (row.status, gateways) == ("critical" if checks else "passing", (GatewayAddress("198.51.100.1", 8443),))
     await imports(backend, EAST, sidecar_instance(row), gateways=gateways)
     assert await called(backend, PEERED) == nodes
 
 
 @pytest.mark.parametrize("by_default", [True, False])
 async def test_only_a_silent_agent_or_a_closed_port_leaves_an_instance_doubtful(autojump_clock, backend, by_default):
-    closed = Check("", "alias", "alias", "critical", output=f"refused{PORT_CLOSED}")
+    closed = Check("", "alias", "alias", "critical", cause="port_closed")
     cases = [(), (SILENT,), (closed,), (SILENT, closed), (closed, MAINTENANCE), (SILENT, FAILING)]
     for number, checks in enumerate(cases, 1):
         await backend.apply(instance(number, *checks))
@@ -108,8 +108,8 @@ async def test_only_a_silent_agent_or_a_closed_port_leaves_an_instance_doubtful(
     assert [one.id[:2] for one in endpoints if one.doubtful] == ["n2", "n3", "n4"]
 
 
-def alias(output):
-    return Check("", "alias", "alias", "critical", output=output)
+def alias(cause):
+    return Check("", "alias", "alias", "critical", cause=cause)
 
 
 @pytest.mark.parametrize(
@@ -117,17 +117,17 @@ def alias(output):
     [
         (instance(1, WARNING), "healthy", "healthy"),
         (instance(1, SILENT), "silent", "failing"),
-        (instance(1, SILENT, alias(PORT_CLOSED)), "doubtful", "failing"),
+        (instance(1, SILENT, alias("port_closed")), "doubtful", "failing"),
         (instance(1, UNHEALTHY), "starting", "starting"),
         (instance(1, DRAINED), "stopping", "stopping"),
-        (instance(1, alias(STILL_SERVING)), "terminating", "terminating"),
+        (instance(1, alias("terminating")), "terminating", "terminating"),
         (instance(1, FAILING), "failing", "failing"),
         (instance(1, WARNING, weights=Weights(1, 0)), "failing", "failing"),
-        (instance(1, alias(NOT_READY)), "unready", "unready"),
+        (instance(1, alias("not_ready")), "unready", "unready"),
         (instance(1, FAILING, meta={"external-source": "kubernetes"}), "unready", "unready"),
-        (instance(1, SILENT, alias(STILL_SERVING)), "unready", "unready"),
+        (instance(1, SILENT, alias("terminating")), "unready", "unready"),
         (instance(1, SILENT, MAINTENANCE), "withdrawn", "withdrawn"),
-        (instance(1, alias(f"{IN_MAINTENANCE}: {STARTING}")), "withdrawn", "withdrawn"),
+        (instance(1, alias("maintenance")), "withdrawn", "withdrawn"),
     ],
 )
 def test_each_instance_has_one_rank(command, rank, without_mtls):

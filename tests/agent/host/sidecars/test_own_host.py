@@ -7,7 +7,6 @@ from mesh.model.catalog import Node, VirtualIp
 from mesh.model.check import NODE_MAINTENANCE_ID, Check, ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.host_workloads import CLOSED_PORTS_KEY, HANDSHAKES_KEY
-from mesh.model.last_resort import IN_MAINTENANCE, STOPPING
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.unavailable import delayed_ports, unavailable_ports
 from mesh.proxyconfig.upstreams import UpstreamInputs
@@ -74,7 +73,7 @@ def test_the_callers_namespace_and_the_default_bind_address_count_too():
         ([row(2, FAILING), row(3, SILENT)], ["doubtful", "healthy"]),
         ([row(2, replace(FAILING, check_id=NODE_MAINTENANCE_ID))], ["excluded"]),
         ([row(2, replace(FAILING, check_id="_service_maintenance:api-sidecar-proxy"))], ["excluded"]),
-        ([row(2, replace(FAILING, output=f"{IN_MAINTENANCE}: an upgrade")), row(3)], ["excluded", "healthy"]),
+        ([row(2, replace(FAILING, cause="maintenance")), row(3)], ["excluded", "healthy"]),
     ],
 )
 def test_without_a_server_another_hosts_unhealthy_instance_is_a_last_resort(rows, states):
@@ -99,7 +98,7 @@ def test_a_virtual_ip_accepts_connections_for_an_unhealthy_instance_only_during_
 
 
 def restarting(number, handshakes):
-    return row(number, replace(FAILING, output=STOPPING), meta={HANDSHAKES_KEY: handshakes})
+    return row(number, replace(FAILING, cause="stopping"), meta={HANDSHAKES_KEY: handshakes})
 
 
 @pytest.mark.parametrize(

@@ -1,31 +1,27 @@
 """A pod that still serves while it terminates, or while its agent hangs, is the last resort of its callers."""
 
 import pytest
-from msgspec.structs import replace
 
-from mesh.health import alias_result
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import Check, ServiceHealth
-from mesh.model.kubernetes_services import STILL_SERVING
 from mesh.proxyconfig.render import render
 from mesh.proxyconfig.upstreams import UpstreamInputs
 from mesh.subscriptions.topics import sidecar_instance
 from tests.agent.host.sidecars.sidecar_inputs import API, facts
 
-READINESS = {"ready": ("passing", ""), "terminating": ("critical", STILL_SERVING), "unready": ("critical", "not ready")}
+READINESS = {"ready": ("passing", ""), "terminating": ("critical", "terminating"), "unready": ("critical", "not_ready")}
 
 AGENT_DOWN = Check("n1", "serfHealth", "Serf Health Status", "critical")
 POD = {"external-source": "kubernetes"}
 
 
 def sidecar(state, *node_checks):
-    status, output = READINESS[state]
-    own = Check("n1", "kubernetes", "Kubernetes readiness", status, output=output, service_id=state)
-    aliased = alias_result([own], target=state, target_exists=True)
+    status, cause = READINESS[state]
+    own = Check("n1", "kubernetes", "Kubernetes readiness", status, cause=cause, service_id=state)
     service = Service(
         "api-proxy", state, kind="connect-proxy", port=20000, proxy=Proxy("api", local_service_port=8080), meta=POD
     )
-    checks = replace(own, status=aliased.status, output=aliased.output), *node_checks
+    checks = own, *node_checks
     return ServiceHealth(Node("n1", "10.0.0.1"), service, checks)
 
 
@@ -35,7 +31,7 @@ def sidecar(state, *node_checks):
         ([sidecar("ready"), sidecar("terminating")], ["n1/ready"]),
         ([sidecar("unready"), sidecar("terminating")], ["n1/terminating"]),
         ([sidecar("terminating", AGENT_DOWN)], []),
-        ([sidecar("ready", AGENT_DOWN), sidecar("unready", AGENT_DOWN)], ["n1/ready"]),
+        ([sidecar("ready", AGENT_DOWN), sidecar("unready", AGENT_DOWN)], []),  # no worker can follow a pod's readiness
     ],
 )
 def test_such_a_pod_gets_calls_only_while_no_other_instance_is_healthy(rows, called):

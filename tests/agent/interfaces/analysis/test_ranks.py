@@ -7,7 +7,7 @@ import pytest
 from agent.interfaces.analysis.ranks import rank_reason
 from mesh.model.catalog import Node, Service, Weights
 from mesh.model.check import Check, ServiceHealth
-from mesh.model.last_resort import IN_MAINTENANCE, OUT_OF_SERVICE, Rank
+from mesh.model.last_resort import OUT_OF_SERVICE, Rank
 from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
 from mesh.traffic.policy import HashPolicy, LoadBalancing
 
@@ -29,17 +29,17 @@ def test_the_reason_names_the_calls_that_hashing_and_panic_mode_send():
 
 
 @pytest.mark.parametrize(
-    ("check_id", "output", "weight", "expected"),
+    ("check_id", "cause", "weight", "expected"),
     [
         ("_node_maintenance", "", 1, "its node is in maintenance"),
         ("_service_maintenance:api", "", 1, "it is in maintenance"),
-        ("alias", IN_MAINTENANCE, 1, "it is in maintenance"),
+        ("alias", "maintenance", 1, "it is in maintenance"),
         ("", "", 0, "its weight is 0"),
         ("", "", 1, "its mesh gateway is unhealthy"),
     ],
 )
-def test_a_withdrawn_instance_has_its_actual_reason(check_id, output, weight, expected):
-    checks = (Check("n1", check_id, "", "critical", output=output),) if check_id else ()
+def test_a_withdrawn_instance_has_its_actual_reason(check_id, cause, weight, expected):
+    checks = (Check("n1", check_id, "", "critical", cause=cause),) if check_id else ()
     row = ServiceHealth(Node("n1", "10.0.0.1"), Service("api", "api", weights=Weights(weight, 1)), checks)
     endpoint = EndpointConfig("n1/api", "10.0.0.1", 21000, rank="withdrawn")
     assert rank_reason(endpoint, TargetConfig("api", ()), row) == expected

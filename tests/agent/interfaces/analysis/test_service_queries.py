@@ -12,9 +12,11 @@ from agent.interfaces.analysis.examination.queries import AgentQueries, Response
 from agent.interfaces.analysis.examination.run import _check_catalog, _check_services
 from agent.interfaces.api.observability.overview import DEPLOYMENT_S
 from agent.system.runtime import Runtime
+from mesh.model.catalog import Node, Service
 from mesh.model.change import Change, Journal, ServiceSince
+from mesh.model.check import Check
+from mesh.model.command import Register
 from mesh.model.host_workloads import READY_CHECK_NAMES
-from mesh.model.last_resort import PORT_CLOSED, STOPPING, UNREPORTED
 from tests.agent.interfaces.api.registrations import register
 from tests.sim.incidents import Application
 from tests.support.agents.incident_api import traffic_body
@@ -94,21 +96,20 @@ def since(monkeypatch):
 
 
 @pytest.mark.parametrize(
-    ("output", "age_s", "healthy", "expected"),
+    ("cause", "age_s", "healthy", "expected"),
     [
-        (STOPPING, 0, 1, ("service-deploying", "ok")),
-        (f"The container{UNREPORTED}", 0, 1, ("service-deploying", "ok")),
-        (f"It does not listen{PORT_CLOSED}", 0, 1, ("service-deploying", "ok")),
-        (f"It does not listen{PORT_CLOSED}", DEPLOYMENT_S, 1, ("instances-critical", "warning")),
-        ("Its HEALTHCHECK fails", 0, 1, ("instances-critical", "warning")),
-        (STOPPING, 0, 0, ("instances-critical", "failure")),
+        ("stopping", 0, 1, ("service-deploying", "ok")),
+        ("unreported", 0, 1, ("service-deploying", "ok")),
+        ("port_closed", 0, 1, ("service-deploying", "ok")),
+        ("port_closed", DEPLOYMENT_S, 1, ("instances-critical", "warning")),
+        ("unhealthy_container", 0, 1, ("instances-critical", "warning")),
+        ("stopping", 0, 0, ("instances-critical", "failure")),
     ],
     ids=["stopping", "registered", "starting", "starting for long", "failing", "the only instance"],
 )
-async def test_a_rolling_deployment_is_only_a_hint(since, api, output, age_s, healthy, expected):
-    name = READY_CHECK_NAMES["container"]
-    check = {"CheckID": "own", "Name": name, "Status": "critical", "ServiceID": "api", "Output": output}
-    await register(api, "n0", service={"Service": "api"}, checks=[check])
+async def test_a_rolling_deployment_is_only_a_hint(since, api, cause, age_s, healthy, expected):
+    check = Check("n0", "own", READY_CHECK_NAMES["container"], "critical", service_id="api", cause=cause)
+    await api.backend.apply(Register(Node("n0", "10.0.0.1"), Service("api", "api"), (check,)))
     for number in range(healthy):
         await register(api, f"n{number + 1}", service={"Service": "api"})
     since["api"] = ServiceSince("critical", Runtime().unix_time_s() - age_s)
