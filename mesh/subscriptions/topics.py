@@ -73,5 +73,5 @@ def _sidecar_check(check: Check) -> Check:
     sentence = SENTENCES.get(cause_of(check), "")  # for the agents of PREVIOUS, and for their checks
     return Check(
         "", check.check_id, check.name, check.status, proof_in(check), sentence, check.service_id,
-        cause=check.cause, is_repeatable=check.is_repeatable,
+        type=check.type, cause=check.cause, is_repeatable=check.is_repeatable,
     )  # fmt: skip

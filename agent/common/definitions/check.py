@@ -11,7 +11,7 @@ from agent.common.parsing.strict_json import Fields
 from agent.system.net.addresses import split_address
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Service
-from mesh.model.check import NETWORK_CHECK_TYPES, Check, CheckDefinition, CheckStatus
+from mesh.model.check import INHERITED_HEALTH_PREFIX, NETWORK_CHECK_TYPES, Check, CheckDefinition, CheckStatus
 from mesh.model.duration import format_duration
 from mesh.model.reserved import is_reserved_check
 from mesh.model.urls import without_password
@@ -56,7 +56,8 @@ def check_definition(body: object, *, is_named: bool = True) -> CheckDefinition:
 
 def is_reserved_id(check_id: str) -> bool:
     """Return whether only the cluster or the agent itself may register a check with this ID."""
-    return is_reserved_check(check_id) or fold(check_id) == NODE_DRAINING_ID
+    key = fold(check_id)
+    return is_reserved_check(check_id) or key == NODE_DRAINING_ID or key.startswith(INHERITED_HEALTH_PREFIX)
 
 
 def _unreserved_id(check_id: str) -> str:

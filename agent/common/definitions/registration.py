@@ -65,7 +65,10 @@ def service_definition(body: object) -> ServiceDefinition:
     meshed = service.proxy.destination_service_name if service.proxy else service.service
     if (sidecar or service.connect_native or service.kind == SIDECAR_KIND) and not is_certified_name(meshed):
         reject_or_warn(InvalidRequest(_NO_CERTIFICATE.format(meshed)))
-    return ServiceDefinition(with_default_addresses(service), checks, sidecar, fields.text("Token"))
+    inherits_weights = service.kind == SIDECAR_KIND and not fields.mapping("Weights")
+    return ServiceDefinition(
+        with_default_addresses(service), checks, sidecar, fields.text("Token"), inherits_weights=inherits_weights
+    )
 
 
 def _with_proxy(service: Service) -> Service:

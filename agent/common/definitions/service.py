@@ -34,6 +34,7 @@ class ServiceDefinition(msgspec.Struct, frozen=True):
     sidecar: "ServiceDefinition | None" = None
     token: str = ""
     label_author: Author | None = None
+    inherits_weights: bool = False  # it is a sidecar that sets none
 
     def __repr__(self) -> str:
         return f"ServiceDefinition({self.service!r})"

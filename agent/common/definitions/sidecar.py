@@ -66,7 +66,7 @@ def sidecar_definition(value: object, parent: Service) -> ServiceDefinition:
         validate_service(service if service.port or service.socket_path else msgspec.structs.replace(service, port=1))
     except InvalidRequest as error:
         raise InvalidRequest(f"Invalid SidecarService: {error}") from None
-    return ServiceDefinition(service, embedded_checks(fields, service))
+    return ServiceDefinition(service, embedded_checks(fields, service), inherits_weights=not fields.mapping("Weights"))
 
 
 def with_sidecar_port(
@@ -79,9 +79,8 @@ def with_sidecar_port(
     """
     service = with_default_addresses(msgspec.structs.replace(sidecar.service, port=port))
     checks = sidecar.checks or _default_checks(service, parent, loopback)
-    return ServiceDefinition(
-        service, tuple(check for check in checks if not probes_absent_listener(check, service, parent))
-    )
+    kept = tuple(check for check in checks if not probes_absent_listener(check, service, parent))
+    return msgspec.structs.replace(sidecar, service=service, checks=kept)
 
 
 def probes_absent_listener(check: CheckDefinition, sidecar: Service, parent: Service) -> bool:

@@ -32,7 +32,7 @@ def local_aliases(
     bearing: dict[str, list[str]] = {}  # alias ID -> IDs of the checks that it mirrors
     given = sorted(definitions, key=lambda one: one.check_id)
     for definition in given:
-        found = {fold(check.check_id): check for check in _mirrored(definition, state)}
+        found = {fold(check.check_id): check for check in state.mirrored_by(definition)}
         bearing[definition.check_id] = list(found)
         own_row = state.check(definition.check_id)
         assert own_row is not None, "a local alias is always registered"
@@ -68,11 +68,6 @@ def local_aliases(
         yield definition, AliasResult(row.status, output, cause, _is_repeatable(definition, state))
 
 
-def _mirrored(alias: CheckDefinition, state: LocalState) -> tuple[Check, ...]:
-    target = alias.alias_service
-    return *state.checks_of(""), *(state.checks_of(target) if target else ()), *state.application_checks(target)
-
-
 def is_local(alias: CheckDefinition, state: LocalState) -> bool:
     """Return whether the target of an alias check is on this node."""
     return fold(alias.alias_node) in ("", fold(state.node_name))
@@ -85,7 +80,7 @@ def _is_repeatable(alias: CheckDefinition, state: LocalState) -> bool:
         current = waiting.pop()
         if current.alias_service and state.service(current.alias_service) is None:
             return False
-        for check in _mirrored(current, state):
+        for check in state.mirrored_by(current):
             other = state.definition(check.check_id) if check.type == "alias" else None
             if other is None or not is_local(other, state):
                 if not check.is_repeatable:

@@ -425,6 +425,8 @@ class CheckRunner:
         # A unit's entry includes the checks of its application's registration.
         changed.update(fold(self._state.entry_id(sidecar.removesuffix(SIDECAR_SUFFIX))) for sidecar in sidecars)
         waiting = list(self._aliases_of) if "" in changed else list(changed)
+        own = (self._jobs[key].definition for service in changed for key in self._jobs_of.get(service, ()))
+        waiting += (fold(check.alias_service) for check in own if check.type == "alias")  # it may be new
         while waiting:
             for key in self._aliases_of.get(waiting.pop(), set()) - found:
                 found.add(key)

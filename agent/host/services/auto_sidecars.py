@@ -77,7 +77,7 @@ class AutoSidecars:
         settings = {"Proxy": {"LocalServiceAddress": service.address if is_ip_address(service.address) else ""}}
         sidecar = sidecar_definition(settings, replace(service, address="", tagged_addresses={}))
         added = {AUTO_SIDECAR_KEY: "1"} | operator_mark([AUTO_SIDECAR_KEY])
-        proxy = replace(sidecar.service, weights=service.weights, meta=sidecar.service.meta | added)
+        proxy = replace(sidecar.service, meta=sidecar.service.meta | added)
         return replace(definition, sidecar=replace(sidecar, service=proxy))
 
     async def follow_listeners(self) -> None:

@@ -44,6 +44,7 @@ class StoredService(msgspec.Struct, frozen=True):
     registrant: str = ""  # if `token` is a gateway's own: the hex digest of the registering token's secret
     label_author: Author | None = None  # see `ServiceDefinition`
     registered_at_s: float = 0.0  # the Unix time, by which a unit finds its latest registration
+    inherits_weights: bool | None = None  # None in older files, whose sidecars do so if they have the default weights
 
     def __repr__(self) -> str:
         return f"StoredService({self.service!r})"

@@ -27,6 +27,13 @@ from agent.host.services.entries import (
     truncate_output,
     with_result,
 )
+from agent.host.services.inheritance import (
+    application_of,
+    has_inherited_weights,
+    inherited_check,
+    inherited_check_id,
+    with_inherited_weights,
+)
 from agent.host.services.local_files import FileChange, LocalFiles, StoredCheck, StoredResult, StoredService
 from agent.host.services.redirected_ports import RedirectedPorts, is_claimed
 from agent.host.services.unit_entries import check_aside, part_aside, yields_id
@@ -43,7 +50,15 @@ from mesh.model.acl import secret_digest
 from mesh.model.authors import Author
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.cause_sentences import cause_of, with_sentence
-from mesh.model.check import Check, CheckCause, CheckDefinition, CheckStatus, GatewayReport
+from mesh.model.check import (
+    INHERITED_HEALTH_PREFIX,
+    Check,
+    CheckCause,
+    CheckDefinition,
+    CheckStatus,
+    GatewayReport,
+    worst_status,
+)
 from mesh.model.host_workloads import ASIDE_SUFFIX, KIND_KEY, LISTED_AS_KEY, SUPERSEDED_KEY
 from mesh.model.workload_ports import only_calls
 from mesh.names import fold
@@ -268,6 +283,11 @@ class LocalState:
         listed_as = (entry := self.service(service_id)) and entry.meta.get(LISTED_AS_KEY)
         return self.checks_of(listed_as) if listed_as else ()
 
+    def mirrored_by(self, alias: CheckDefinition) -> tuple[Check, ...]:
+        """Return the checks that a local alias check mirrors."""
+        target = alias.alias_service
+        return *self.checks_of(""), *(self.checks_of(target) if target else ()), *self.application_checks(target)
+
     def track(self) -> dict[str, None]:
         """Return a new dict to which a service's case-folded ID is added whenever the service or its checks change.
 
@@ -313,13 +333,43 @@ class LocalState:
 
     def _notify(self, changed: Iterable[str], *, redefined: bool = False, only_output: bool = False) -> None:
         """Call the subscribers, and record the service IDs in `changed` in every dict that `track` has returned."""
-        self._checks_view = None
-        if redefined:
-            self._services_view = None
         keys = dict.fromkeys(changed)
+        if redefined:
+            sidecars = {one for key in keys for one in (key, key + SIDECAR_SUFFIX, *self.tenants.sidecars_of(key))}
+            keys |= dict.fromkeys(filter(self._inherit, sorted(sidecars)))
+            self._services_view = None
+        self._checks_view = None
         for tracker in self._trackers:
             tracker.update(keys)
         (self._output_subscribers if only_output else self._subscribers).tell()
+
+    def _inherit(self, key: str) -> bool:
+        """Give a sidecar the weights and the health of its application. Return whether that has changed it."""
+        entry, check_key = self._services.get(key), fold(inherited_check_id(key))
+        if entry is None:
+            return False
+        application = application_of(entry.stored, self.service)
+        stored = with_inherited_weights(entry.stored, application)
+        if stored is not entry.stored:
+            self._services[key] = replace(entry, stored=stored)
+        own = (check.definition for check in self._checks_with(key).values())
+        is_sidecar = stored.service.kind == SIDECAR_KIND
+        wanted = inherited_check(stored.service, application, own, self._node_name) if is_sidecar else None
+        if wanted == self.definition(check_key):
+            return stored is not entry.stored
+        self._drop_check(check_key)
+        if wanted is not None:
+            self._put_check(check_key, self._check_entry(wanted, stored.service, "config", with_service=False))
+            self._presume_result(check_key)
+        return True
+
+    def _presume_result(self, check_key: str) -> None:
+        """Give an inherited check the status that it mirrors, so that adding it takes no instance out of rotation."""
+        entry = self._checks[check_key]
+        mirrored = self.mirrored_by(entry.definition)
+        self._checks[check_key] = replace(entry, row=replace(entry.row, status=worst_status(mirrored)))
+        if not all(self.is_proven(check.check_id) for check in mirrored):
+            self._unproven.add(check_key)
 
     def _put_service(self, entry: ServiceEntry) -> None:
         key = fold(entry.stored.service.service_id)
@@ -477,7 +527,7 @@ class LocalState:
                 if check_key in rows:
                     continue
                 outlives_run = entry.definition.type == "maintenance" and KIND_KEY in definition.service.meta
-                is_replaced = replace_checks and not outlives_run
+                is_replaced = replace_checks and not (outlives_run or check_key.startswith(INHERITED_HEALTH_PREFIX))
                 if is_replaced or probes_absent_listener(entry.definition, part.service, definition.service):
                     gone.add(check_key)
                 else:
@@ -489,7 +539,9 @@ class LocalState:
                 checks[check_key] = self._check_entry(check, part.service, source, with_service=True)
             stored = StoredService(part.service, (*kept, *part.checks), sidecar_of, token, registrant=registrant)
             stored = replace(stored, label_author=part.label_author, registered_at_s=arrived_at_s)
-            services[key] = ServiceEntry(stored, source)
+            stored = replace(stored, inherits_weights=part.inherits_weights)
+            application = definition.service if sidecar_of else application_of(stored, self.service)
+            services[key] = ServiceEntry(with_inherited_weights(stored, application), source)
         if len(self._services) + sum(key not in self._services for key in services) > SERVICES_MAX:
             raise LimitExceeded(f"this agent has reached its limit of {SERVICES_MAX} services; deregister some first")
         if len(self._checks) + sum(key not in self._checks for key in checks) > CHECKS_MAX:
@@ -532,7 +584,7 @@ class LocalState:
             or self._sidecar_ports.lowest_free(key)
         )
         placed = with_sidecar_port(sidecar, definition.service, port, loopback=self._loopback)
-        return [(definition, ""), (replace(placed, label_author=sidecar.label_author), definition.service.service_id)]
+        return [(definition, ""), (placed, definition.service.service_id)]
 
     def _sidecar_that_starts_listening(self, parent: Service) -> ServiceDefinition | None:
         """Return the sidecar that remains from a registration without a port, and now needs both default checks."""
@@ -541,7 +593,8 @@ class LocalState:
         if not parent.port or entry is None or not entry.stored.sidecar_of:
             return None
         sidecar, checks = entry.stored.service, [check.row for check in self._checks_with(key).values()]
-        return ServiceDefinition(sidecar, ()) if only_calls(sidecar, checks) else None
+        inherits_weights = has_inherited_weights(entry.stored)
+        return ServiceDefinition(sidecar, inherits_weights=inherits_weights) if only_calls(sidecar, checks) else None
 
     async def remove_service(self, service_id: str, *, only: Service | None = None) -> None:
         """Deregister a service with its checks and its sidecar. Raises NotFound or StorageFailed.
@@ -687,15 +740,20 @@ class LocalState:
     def adopt_results(self, rows: Iterable[Check]) -> None:
         """Copy the catalog's results into the checks that have not run since a restart."""
         changed: set[str] = set()
+        unlisted = {key for key in self._unproven if key.startswith(INHERITED_HEALTH_PREFIX)}
         for row in rows if self._unproven else ():
             key = fold(row.check_id)
             entry = self._checks.get(key)
             if entry is None or key not in self._unproven:
                 continue
+            unlisted.discard(key)
             adopted = with_result(entry.row, row)
             if adopted != entry.row:
                 changed.add(fold(entry.definition.service_id))
             self._checks[key] = replace(entry, row=adopted)
+        for key in unlisted:
+            self._presume_result(key)
+            changed.add(fold(self._checks[key].definition.service_id))
         if changed:
             self._notify(changed)
 

@@ -111,7 +111,9 @@ def with_link(definition: ServiceDefinition, link: Link) -> ServiceDefinition:
     )
     entry = replace(entry, meta=entry.meta | ({LISTED_AS_KEY: link.service_id} if link.is_unlisted else {}))
     author = own.author if link.description else None
-    return replace(definition, service=entry, sidecar=replace(part, service=sidecar, label_author=author))
+    return replace(
+        definition, service=entry, sidecar=replace(part, service=sidecar, label_author=author, inherits_weights=False)
+    )
 
 
 def _validate(spec: WorkloadSpec) -> None:

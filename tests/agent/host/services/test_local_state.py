@@ -80,7 +80,7 @@ def check_types(state: LocalState) -> list[str]:
     [
         ({}, ["alias"]),
         ({"Checks": [{"AliasService": "job"}, {"Name": SIDECAR_LISTENING_NAME, **TCP}]}, ["alias"]),
-        ({"Checks": [{"Name": "upstream", **TCP}]}, ["tcp"]),
+        ({"Checks": [{"Name": "upstream", **TCP}]}, ["alias", "tcp"]),
         ({"Proxy": {"LocalServicePort": 80}}, ["tcp", "alias"]),
         ({"Proxy": {"DestinationServiceID": "other"}}, ["tcp", "alias"]),
     ],

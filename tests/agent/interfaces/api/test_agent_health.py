@@ -2,6 +2,7 @@
 
 import pytest
 
+from mesh.model.cause_sentences import SENTENCES
 from tests.agent.interfaces.api.own_agent import WEB, Agent
 
 
@@ -100,3 +101,17 @@ async def test_an_invalid_maintenance_request_names_what_is_missing(
     response = await agent.put(path)
     assert response.status_code == status
     assert response.text.startswith(beginning)
+
+
+async def test_only_a_pods_own_program_can_give_its_check_a_cause(agent: Agent) -> None:
+    check = {"CheckID": "kubernetes:pod", "TTL": "1h"}
+    await agent.put("/v1/agent/service/register", WEB)
+    await agent.put(
+        "/v1/agent/service/register", {"Name": "pod", "Meta": {"external-source": "kubernetes"}, "Check": check}
+    )
+    await agent.put("/v1/agent/check/update/kubernetes:pod", {"Status": "critical", "Output": SENTENCES["terminating"]})
+    assert agent.state.check("kubernetes:pod").cause == ""
+    assert (await agent.put("/v1/internal/pod-readiness/pod", {"Cause": "terminating"})).status_code == 200
+    assert agent.state.check("kubernetes:pod").cause == "terminating"
+    assert (await agent.put("/v1/internal/pod-readiness/pod", {"Cause": "stopping"})).status_code == 400
+    assert (await agent.put("/v1/internal/pod-readiness/web-1", {"Cause": "terminating"})).status_code == 404
