@@ -24,20 +24,18 @@ from mesh.dns.records import (
     parse_address,
 )
 from mesh.dns.settings import NAME_KINDS, DnsSettings
+from mesh.dns.virtual_names import virtual_address
 from mesh.errors import UnknownDatacenter
 from mesh.model.check import ServiceHealth
-from mesh.model.destinations import remote_label
 from mesh.model.duration import parse_duration_ns
 from mesh.model.query import (
     FindAddress,
     GetNodeServices,
-    GetVirtualIp,
     ListConfigEntries,
     ListImportedServices,
     ListServiceHealth,
     of_peer,
 )
-from mesh.model.remotes import Origin
 from mesh.model.steps import DatacentersQuery, NonLocalQuery, Steps, in_datacenter, yield_query
 from mesh.names import fold
 from mesh.prepared_queries import QueryOrigin, execute
@@ -214,8 +212,7 @@ class _Lookup(msgspec.Struct, frozen=True):
             case "node":
                 found = yield from self._node(".".join(names))
             case "virtual":
-                row = yield from yield_query(GetVirtualIp(remote_label(names[-1], Origin(peer=self.asked.peer))))
-                address = parse_address(row.address) if row is not None else None
+                address = parse_address((yield from virtual_address(names, self.asked.peer)))
                 if address is None:
                     raise _Missing
                 found = address_items(self.asked, address, int(self.settings.node_ttl_s))

@@ -29,12 +29,18 @@ VIRTUAL_TAG = "consul-virtual"  # the tagged address that servers add to mesh in
 class VirtualIp(msgspec.Struct, frozen=True, gc=False):
     """The virtual IP at which clients with a transparent proxy reach a service.
 
-    `manual` is the list of additional virtual IPs that an operator assigned to the service.
+    `manual` is the list of additional virtual IPs that an operator assigned to the service. `tags` has the tags that
+    have virtual IPs of their own, each with its address (`mesh.state.tag_addresses`).
     """
 
     service: str
     address: str
     manual: tuple[str, ...] = ()
+    tags: tuple[tuple[str, str], ...] = ()
+
+    @property
+    def tag_addresses(self) -> list[str]:
+        return [address for _tag, address in self.tags]
 
 
 class ServiceAddresses(msgspec.Struct, frozen=True, omit_defaults=True):

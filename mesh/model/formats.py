@@ -48,6 +48,7 @@ LEVEL: Final = max(Level).value
 # The changes to the schema since `PREVIOUS`, each with its level. "Struct" is a new command or snapshot section,
 # "Struct.field" a new field, and "Struct.field=value" a new value of a Literal. The next release empties the table.
 ADDITIONS: Final[Mapping[str, Level]] = {
+    "VirtualIp.tags": Level.ONE_SET_OF_DEFAULTS,
     "Check.cause": Level.ONE_SET_OF_DEFAULTS,
     "Check.is_repeatable": Level.ONE_SET_OF_DEFAULTS,
 }

@@ -162,6 +162,16 @@ class Movable(msgspec.Struct, frozen=True, kw_only=True):
     retries: bool
 
 
+class RoleConfig(msgspec.Struct, frozen=True, kw_only=True):
+    """The instances that have and that lack a target's tag, by endpoint ID, and the limits of `mesh.proxy.role`."""
+
+    holders: tuple[str, ...]
+    others: tuple[str, ...]
+    is_known: bool  # the tag is a role from the start
+    requests_s: float
+    connections_s: float
+
+
 class TargetConfig(msgspec.Struct, frozen=True):
     """A destination of requests. `endpoints` are the addresses of its sidecars. `name` is unique within a listener.
 
@@ -222,6 +232,7 @@ class TargetConfig(msgspec.Struct, frozen=True):
     movable: Movable | None = None  # its only endpoint was dialed
     has_healthy_elsewhere: bool = False  # than on the host of that endpoint, among the instances of its service
     is_outdated: bool = False  # its host reaches no server, so even a healthy endpoint may have failed
+    role: RoleConfig | None = None  # it selects by a tag that may be a role
 
 
 def is_exposed(target: TargetConfig) -> bool:

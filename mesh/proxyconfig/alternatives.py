@@ -1,4 +1,4 @@
-"""Whether the callers of a stopping instance have somewhere else to go."""
+"""Whether the callers of a stopping instance have somewhere else to go. A replica does not replace a primary."""
 
 from collections.abc import Callable, Sequence
 
@@ -7,6 +7,7 @@ from mesh.model.check import ServiceHealth
 from mesh.model.host_workloads import CLOSED_PORTS_KEY, KIND_KEY
 from mesh.model.last_resort import RUNNING_LAST_RESORTS
 from mesh.model.port_lists import parse_ports
+from mesh.model.tag_roles import is_sole_role, roles_in
 from mesh.proxyconfig.endpoints import endpoint_id, endpoint_of, matching_instances
 from mesh.traffic.chain import Chain
 
@@ -30,11 +31,18 @@ def has_alternative(
     return bool(results) and all(results)
 
 
+def may_lose_role(own_id: str, rows: Sequence[ServiceHealth]) -> bool:
+    """Return whether another instance may take over a role of `own_id`. No call must then wait for its next run."""
+    own = (tag for row in rows if endpoint_id(row) == own_id for tag in row.service.tags)
+    return len(rows) > 1 and any(map(is_sole_role, own))
+
+
 def _can_replace(row: ServiceHealth, own: ServiceHealth) -> bool:
     proxy = row.service.proxy
     only_calls = KIND_KEY in row.service.meta and proxy is not None and not proxy.local_service_port
     is_running = endpoint_of(row, "", 0, only_passing=False).rank in ("healthy", *RUNNING_LAST_RESORTS)
-    return is_running and not only_calls and _closed_ports(row) <= _closed_ports(own)
+    has_roles = roles_in(own.service.tags) <= roles_in(row.service.tags)
+    return is_running and has_roles and not only_calls and _closed_ports(row) <= _closed_ports(own)
 
 
 def _closed_ports(row: ServiceHealth) -> set[int]:

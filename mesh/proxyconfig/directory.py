@@ -40,10 +40,14 @@ class MeshServices:
         # As among listeners, a virtual IP comes first, and then the first service whose registration has an address.
         claims = ((key, name) for name, keys in reversed(self._keys.items()) for key in keys)
         self.directory = {key: name for key, name in claims if key.partition(" ")[0] not in assigned}
-        self.directory.update((address, row.service) for row in listed for address in (row.address, *row.manual))
+        self.directory.update((address, row.service) for row in listed for address in _virtual_ips(row))
         for row in self.others:
-            for address in (row.address, *row.manual):
+            for address in _virtual_ips(row):
                 self.directory.pop(address, None)
+
+
+def _virtual_ips(row: VirtualIp) -> tuple[str, ...]:
+    return row.address, *row.manual, *row.tag_addresses
 
 
 def _is_listed(row: VirtualIp) -> bool:

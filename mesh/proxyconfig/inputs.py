@@ -178,6 +178,7 @@ class SidecarInputs:
     @cached_property
     def surroundings(self) -> CallerContext:
         """The settings that apply to all upstreams of the proxy."""
+        settings = self.service.proxy_settings
         return CallerContext(
             self.host.datacenter,
             self.roots.trust_domain,
@@ -191,6 +192,7 @@ class SidecarInputs:
             is_gateway=self.service.kind in GATEWAY_KINDS,
             avoids_unhealthy=self.service.proxy_settings.avoid_unhealthy_instances,
             moves_dialed_calls=self.service.proxy_settings.move_dialed_calls,
+            hold_ms=(settings.hold_requests_ms, settings.hold_connections_ms),
             pod_network=pod_network(self.service),
             own_host=self.own_host,
             knows_calls=self.knows_calls,

@@ -141,9 +141,9 @@ def denied_services(
     room, found = min(NAMES_MAX, name_network(addresses.network).num_addresses) // 2, []
     for row in sorted((one for one in likely if one.service not in allowed), key=lambda one: one.service):
         if address := addresses.assigned.get(fold(row.service)):
-            found.append(replace(row, address=address))
+            found.append(replace(row, address=address, tags=()))
         elif len(addresses.assigned) < room:
-            found.append(replace(row, address=addresses.assign(row.service)))
+            found.append(replace(row, address=addresses.assign(row.service), tags=()))
     return tuple(found)
 
 
@@ -158,6 +158,7 @@ def host_names(rows: Iterable[VirtualIp], omitted: Collection[str]) -> dict[str,
         if origin.peer or "." in label or label in omitted:
             continue
         names[label] = row.address
+        names.update((f"{tag}.{label}.virtual.consul", address) for tag, address in row.tags)
         namespace = namespace_in(row, "") if is_local(row.service) else ""
         if namespace and "." not in namespace:
             name = short_name(label, namespace)

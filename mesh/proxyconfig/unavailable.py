@@ -2,13 +2,14 @@
 
 A sidecar can only close a connection that the kernel has already accepted, and a wait such as `nc -z` then succeeds.
 So an instance that restarts counts only for the callers that could reach its service earlier in their run, and
-only while it holds connections. Handshakes with a one-way port are delayed (`mesh.proxy.hold_report`).
+only while it holds connections. So does a role without a healthy holder (`mesh.proxy.role`).
+Handshakes with a one-way port are delayed (`mesh.proxy.hold_report`).
 """
 
 from collections.abc import Collection
 
 from mesh.model.last_resort import OUT_OF_SERVICE
-from mesh.proxy.sidecar_config import OutboundListener, SidecarConfig
+from mesh.proxy.sidecar_config import OutboundListener, RoleConfig, SidecarConfig
 from mesh.traffic.route import Forward
 
 
@@ -55,12 +56,17 @@ def _rule_ports(listeners: list[OutboundListener], closed: set[tuple[str, int]])
     return tuple(sorted((address, port) for address, port in closed if bool(port) == (address in partly_open)))
 
 
+def _may_wait_for(role: RoleConfig | None) -> bool:
+    return role is not None and role.connections_s > 0 and (role.is_known or not role.holders)
+
+
 def _may_respond(listener: OutboundListener, *, can_wait: bool) -> bool:
     rules = (rule for host in listener.routes.hosts for rule in host.rules)
     if listener.on_demand or any(not isinstance(rule.action, Forward) or rule.retry for rule in rules):
         return True
     return any(
         target.dynamic is not None
+        or (can_wait and _may_wait_for(target.role))
         or any(
             (one.healthy and one.handshake != "refused" and (can_wait or not one.is_stopping))
             or (target.load_balancing.panic_threshold and one.rank not in OUT_OF_SERVICE)

@@ -31,6 +31,7 @@ from mesh.proxy.sidecar_config import (
     EndpointConfig,
     LimitsConfig,
     OutboundListener,
+    RoleConfig,
     SidecarProtocol,
     TargetConfig,
 )
@@ -48,6 +49,7 @@ from mesh.proxyconfig.off_mesh import OffMesh, for_caller, port_of
 from mesh.proxyconfig.own_host import OwnHost
 from mesh.proxyconfig.port_routes import ChainPorts, PortRoutes, PortTarget
 from mesh.proxyconfig.remote_endpoints import RemoteGroup, Remotes
+from mesh.proxyconfig.roles import role_of, without_stopped_holders
 from mesh.proxyconfig.server_names import service_server_name
 from mesh.proxyconfig.service_routing import with_service_routing
 from mesh.proxyconfig.standbys import as_outdated, declares_tcp, with_condition, without_condition
@@ -116,6 +118,7 @@ class CallerContext:
     loopback_node: str = ""  # the caller's node, unless the caller has a network namespace of its own
     default_retry: RetryPolicy | None = None  # from the mesh-wide settings
     moves_dialed_calls: bool = False  # the proxy's setting
+    hold_ms: tuple[int, int] = 0, 0  # its settings for requests and for connections, which wait for a role
 
 
 def outbound_listener(
@@ -391,7 +394,7 @@ class UpstreamRender:
         distribution, locality = self._distribution(at_port), "" if self._ignores_locality else here.locality
         self.has_locality_policy |= bool(distribution or _pairs(policy))
         balancing = policy.load_balancing or LoadBalancing()
-        endpoints = self._endpoints(target, port, groups, distribution, protocol)
+        endpoints, role = self._endpoints(target, port, groups, distribution, protocol)
         # With a panic threshold, the user has chosen to call instances whose checks fail.
         is_outdated = here.cut_off_node is not None and not balancing.panic_threshold
         if here.cut_off_node is not None and is_outdated:
@@ -430,6 +433,7 @@ class UpstreamRender:
             no_idle_timeout=True,
             is_relayed=may_carry_http(protocol) and not may_carry_http(self.ports.protocol(port)),
             is_outdated=is_outdated,
+            role=role,
         )
 
     def remote_group(self, instances: Instances) -> RemoteGroup:
@@ -441,8 +445,8 @@ class UpstreamRender:
 
     def _endpoints(
         self, target: ChainTarget, port: Port, groups: Sequence[RemoteGroup | None], rules: Distribution, protocol: str
-    ) -> tuple[EndpointConfig, ...]:
-        """Return the endpoints of a target. If none is healthy, those of last resort are promoted."""
+    ) -> tuple[tuple[EndpointConfig, ...], RoleConfig | None]:
+        """Return the endpoints of a target, and its role. If none is healthy, those of last resort are promoted."""
         is_served, own_node = partial(has_healthy, rules, self._here.locality), self._here.cut_off_node
         selected = [self.selected(instances, with_undeclared=port.is_undeclared) for instances in target.instances]
         endpoints, warnings = self._endpoints_of(target, port, groups, selected)
@@ -451,6 +455,10 @@ class UpstreamRender:
             groups = [RemoteGroup(one, remotes, mode) if one.elsewhere else None for one in target.instances]
             endpoints, warnings = self._endpoints_of(target, port, groups, selected)
         self._warnings += warnings
+        first = target.instances[0]
+        rows = self._known.instances.get(first.label, ())
+        role = role_of(first, selected[0], rows, self._here.datacenter, self._here.hold_ms)
+        endpoints = without_stopped_holders(endpoints, role)
         if may_carry_http(protocol):  # a sidecar that relays requests would not see their condition
             is_tcp = not may_carry_http(self.ports.protocol(port))
             relaying = {endpoint_id(row) for rows in selected for row in rows if declares_tcp(row)}
@@ -462,7 +470,7 @@ class UpstreamRender:
             followed = {key: row for key, row in local.items() if own_node in (None, row.node.node)}
             endpoints = tuple(_with_hold(endpoint, followed.get(endpoint.id), port) for endpoint in endpoints)
             endpoints = with_last_resorts(endpoints, is_served, closed)
-        return endpoints
+        return endpoints, role
 
     def _endpoints_of(
         self,

@@ -41,7 +41,9 @@ from mesh.proxyconfig.peer_groups import PeerGroups, without_routes
 from mesh.proxyconfig.plain_names import addresses_of, name_prefixes, namespace_in
 from mesh.proxyconfig.port_routes import PortTarget
 from mesh.proxyconfig.proxy_defaults import with_defaults
+from mesh.proxyconfig.roles import without_roles
 from mesh.proxyconfig.server_names import destination_server_name
+from mesh.proxyconfig.tag_names import for_tag, inputs_for_tag
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.resources.names import qualified_namespaces
 from mesh.traffic.chain import Chain, ChainTarget, Instances
@@ -122,6 +124,7 @@ class _Service(NamedTuple):
     declared: tuple[str, ...]  # additional addresses from the registrations
     further: tuple[OutboundListener, ...]  # for individual ports, and for instances that are dialed directly
     warnings: tuple[str, ...]
+    by_tag: tuple[OutboundListener, ...]
 
 
 class VirtualListeners:
@@ -162,6 +165,7 @@ class VirtualListeners:
             warnings.append(Caused(text, Cause.NO_VIRTUAL_IP))
         settings = {fold(upstream_label(one, here.datacenter)): one for one in declared if not one.destination_port}
         taken = {(service.address, 0) for service in services}
+        taken.update((address, 0) for service in services for address in service.tag_addresses)
         assigned = {
             one.service: [address for address in one.manual if _claim_address(taken, address, 0)]
             for one in services
@@ -193,6 +197,7 @@ class VirtualListeners:
                     here.kubernetes_node,
                     here.cut_off_node,
                     here.moves_dialed_calls,
+                    *here.hold_ms,
                     here.own_host and here.own_host.address,
                 )
                 sources = (chain, *known.instances.values(), known.discovered, upstream, entries, *caller)
@@ -210,6 +215,7 @@ class VirtualListeners:
             tagged = tuple(one for one in claimable if _claim_address(taken, one, 0))
             aliases = (*assigned.get(name, ()), *tagged)
             yield replace(rendered.listener, aliases=aliases, claimed=tagged) if aliases else rendered.listener
+            yield from rendered.by_tag
             for listener in rendered.further:
                 address, port = listener.bind_address, listener.bind_port
                 is_virtual = address in owned or (f"{address}.".startswith(of_names) and listener.external is None)
@@ -244,7 +250,9 @@ def _placeholder(service: VirtualIp, here: CallerContext, *, on_demand: bool) ->
         replace(listener, bind_address=address, bind_port=port, is_discovered=True)
         for address, port in addresses.discovered
     )
-    return _Service(listener, tuple(filter(None, map(ip_address, addresses.tagged))), (*discovered, *direct), ())
+    declared = tuple(filter(None, map(ip_address, addresses.tagged)))
+    by_tag = tuple(replace(listener, bind_address=address) for address in service.tag_addresses)
+    return _Service(listener, declared, (*discovered, *direct), (), by_tag)
 
 
 def _without_chain(service: VirtualIp, here: CallerContext, former: OutboundListener | None) -> _Service | None:
@@ -266,10 +274,16 @@ def _render(
     own = render.ports.own
     rules = (rule for host in chain.routes.hosts for rule in host.rules if chain.service_ports)
     distinct = {*matched_ports((*rules, *chain.tcp_routes)), *own.exact_numbers()}
+    numbers = own.numbers() if own.has_several else sorted(distinct)
     by_port = [
         replace(render.listener(service.address, port, service_port=port), role="virtual", service=name)
-        for port in (own.numbers() if own.has_several else sorted(distinct))
+        for port in numbers
     ]
+    by_tag: list[OutboundListener] = []
+    for tag, address in service.tags:
+        of_tag = UpstreamRender(upstream, *inputs_for_tag(known, chain, tag, here.datacenter), here, [])
+        at_ports = (of_tag.listener(address, port, service_port=port) for port in (0, *numbers))
+        by_tag += (replace(for_tag(at_port, tag), role="virtual", service=name) for at_port in at_ports)
     direct = [*_direct_listeners(name, render, [row for row in rows if _is_dialed_directly(row, entries)])]
     unrouted = {(relay.bind_address, relay.bind_port): relay for relay in direct}  # `DialedDirectly` ignores routes
 
@@ -301,8 +315,8 @@ def _render(
     ]
     discovered += peers.listeners.values()
     external = _destination_listeners(listener, rows, entries, here)
-    further = (*by_port, *_workload_listeners(name, render, rows), *discovered, *direct, *external)
-    return _Service(listener, tuple(_declared_addresses(rows)), further, tuple(dict.fromkeys(warnings)))
+    further = (*by_port, *_workload_listeners(name, render, rows), *map(without_roles, discovered), *direct, *external)
+    return _Service(listener, tuple(_declared_addresses(rows)), further, tuple(dict.fromkeys(warnings)), tuple(by_tag))
 
 
 def _destination_listeners(

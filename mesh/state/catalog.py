@@ -29,6 +29,7 @@ from mesh.model.slices import Sliced, filter_in_steps, run_to_end
 from mesh.names import fold
 from mesh.state.catalog_indexes import CatalogIndexes
 from mesh.state.catalog_lists import holders_among, tags_among
+from mesh.state.tag_addresses import named_tags
 from mesh.state.validation import require_printable, require_service
 from mesh.state.virtual_ips import VirtualIps
 from mesh.state.watch import (
@@ -312,6 +313,12 @@ class Catalog:
         self.virtual_ips.begin(network)
         for (node, _), service in sorted(self.services.items()):
             self._put_service(node, service, index, changed)
+
+    def settle_tags(self, services: Iterable[str], index: int, changed: set[WatchKey]) -> None:
+        """Update the virtual IPs of the tags of these services, whose names must be case-folded."""
+        for name in services:
+            instances = (self.services[key] for key in self._instances.get(connect_key(name), ()))
+            self.virtual_ips.follow_tags(name, named_tags(instances), index, changed)
 
     def restore_row(self, node: str, row: Node | Service | Check) -> None:
         """Add a node, service or check from a snapshot. Add nodes first, then services, then checks.

@@ -65,7 +65,7 @@ def _addressed_service(
         projects=tuple(sorted({one.meta[PROJECT_KEY] for one in services if PROJECT_KEY in one.meta})),
         discovered=tuple(sorted({address for claim in claims for address in claim})),
     )
-    return AddressedService(row.service, row.address, row.manual, addresses)
+    return AddressedService(row.service, row.address, row.manual, row.tags, addresses)
 
 
 def _direct_addresses(catalog: Catalog, service: str, *, by_default: bool) -> Iterator[tuple[str, int]]:

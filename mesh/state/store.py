@@ -353,6 +353,8 @@ class Store:
         if self.formats >= Level.LINKED_VIRTUAL_IPS:
             for name in sorted(possibly_relinked(self.catalog, self.config, changed)):
                 self._settle_virtual_ip(name, index, changed)
+        if self.formats >= Level.ONE_SET_OF_DEFAULTS and self.catalog.indexes.services == index:
+            self.catalog.settle_tags(sorted(key[1] for key in changed if key[0] == "connect"), index, changed)
 
     def _settle_peer_ip(self, origin: Origin, name: str, index: int, changed: set[WatchKey]) -> None:
         """Give a peer's service a virtual IP under its label while the peer exports it."""

@@ -16,6 +16,7 @@ from mesh.model.catalog import VIRTUAL_NETWORK, AddressedService, VirtualIp
 from mesh.model.command import VirtualIpsAssign
 from mesh.model.linked_services import Destination
 from mesh.names import fold
+from mesh.state.tag_addresses import addressed_tags, free_address
 from mesh.state.watch import VIRTUAL_IPS, WatchKey
 
 # The number of removed services whose addresses stay reserved. Beyond it, the oldest reservation is dropped.
@@ -66,7 +67,7 @@ class VirtualIps:
         """
         for row in rows:
             self.rows[fold(row.service)] = row
-            self._taken.add(row.address)
+            self._taken.update((row.address, *row.tag_addresses))
         self.departed.update(dict.fromkeys(departed))
 
     def get(self, service: str) -> VirtualIp | None:
@@ -97,6 +98,22 @@ class VirtualIps:
             return row.address
         self._touch(index, changed)
         return row.address
+
+    def follow_tags(self, key: str, held: set[str], index: int, changed: set[WatchKey]) -> None:
+        """Give addresses to the tags that the instances of the service with the case-folded name `key` have now."""
+        row = self.rows.get(key)
+        if row is None or not (held or row.tags):
+            return
+        former, tags = dict(row.tags), []
+        wanted = addressed_tags(list(former), held)
+        for tag in wanted:
+            if address := former.get(tag) or free_address(tag, key, self.network, self._taken):
+                self._taken.add(address)
+                tags.append((tag, address))
+        self._taken.difference_update(address for tag, address in row.tags if tag not in wanted)
+        if tuple(tags) != row.tags:
+            self.rows[key] = replace(row, tags=tuple(tags))
+            self._touch(index, changed)
 
     def assign(self, command: VirtualIpsAssign, index: int, changed: set[WatchKey]) -> bool:
         """Replace the virtual IPs that an operator has manually assigned to a service.
@@ -138,7 +155,8 @@ class VirtualIps:
     def _forget_one(self) -> None:
         forgotten = next(iter(self.departed))
         del self.departed[forgotten]
-        self._taken.discard(self.rows.pop(forgotten).address)
+        row = self.rows.pop(forgotten)
+        self._taken.difference_update((row.address, *row.tag_addresses))
 
     def _next(self) -> str:
         """Return the next free virtual IP.

@@ -65,6 +65,8 @@ class DetectingAcceptor(TcpAcceptor):
         self.http.update(config.detected.http, identity)
         self.http.row, self.relays_unusual = self.row, config.detected.relays_unusual
         self.http.forwards_half_close = not self.relays_unusual
+        for undecided in tuple(self.undecided):
+            undecided.follow_role()
         had_limit = self.limits_requests
         self.limits_requests = self.stats.inbound and limits_requests(config.detected.http.router)
         if self.limits_requests and not had_limit:

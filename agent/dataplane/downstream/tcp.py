@@ -48,6 +48,7 @@ _LOG = logging.getLogger("mesh.dataplane")
 
 IDLE_TIMEOUT_S = 3600.0  # no byte either way: Envoy's TCP proxy default
 BUSY_S = 1.0  # covers the pauses within a transaction
+ROLE_MOVED = "role_moved"
 _LATENCY_S_MIN = 0.001  # otherwise an instance in this worker would seem infinitely fast
 _GIVE_UP_S_MIN = 0.05  # a half-close that follows the client's bytes sooner only marks their end
 
@@ -178,13 +179,8 @@ class TcpAccepted(Accepted):
             self._give_up("OM")
             return
         hold = target.hold
-        if hold is not None and not tried and hold.connections.is_open:
-            held = self.held or HeldConnection(self, hold)
-            if hold.connections.add(held):
-                self.held = held
-                self.resume_reading()
-                held.add(self.take_unsent())
-                return
+        if hold is not None and not tried and hold.connections.is_open and self._wait_in(hold):
+            return
         try:
             endpoint = self.choose()
         except Unresolved:
@@ -194,7 +190,11 @@ class TcpAccepted(Accepted):
         except Rejected as rejected:
             endpoint, self.termination = None, "rbac_access_denied" if rejected.is_denied else ""
         if endpoint is None:
-            self._give_up("UF,URX" if tried else "UH")
+            role = target.role
+            if role is not None and tried and role.delays_retry() and self._wait_in(role.hold):
+                self._tried = ()
+            else:
+                self._give_up("UF,URX" if tried else "UH")
             return
         target.breaker.look_around(self.reactor.now)
         if not target.breaker.take_connection(endpoint.active):
@@ -221,6 +221,26 @@ class TcpAccepted(Accepted):
         if target.ejector.suspends and self.named_endpoint is None and self._moves < MOVES_MAX:
             endpoint.unconnected[self._upstream] = self._move
         self._upstream.begin(idle)
+
+    def _wait_in(self, hold: Hold) -> bool:
+        """Hold the connection, or return False if it has to go on now."""
+        held = self.held or HeldConnection(self, hold)
+        if not hold.connections.add(held):
+            return False
+        self.held = held
+        self.resume_reading()
+        held.add(self.take_unsent())
+        return True
+
+    def follow_role(self) -> None:
+        """Reset the connection if it has reached an instance whose role has since moved. HTTP requests finish."""
+        far = self._upstream
+        has_reached = far is not None and far.established and not far.awaits_status
+        if has_reached and not self.carries_http and self.target.has_lost_role(self.endpoint):
+            text = "a connection to %s was reset, because the tag that had selected its instance has moved to another"
+            self.reactor.repeats.log(ROLE_MOVED, logging.INFO, text, self.target.name)
+            self.termination = ROLE_MOVED
+            self.cut(self.termination)
 
     def _move(self) -> None:
         """Connect to another endpoint. The first attempt continues, because it shows whether its endpoint works."""
@@ -602,7 +622,7 @@ class TcpAccepted(Accepted):
 
 
 class HeldConnection(HeldCall):
-    """A connection that waits for a restarting application, with the bytes that its client has sent."""
+    """A connection that waits for a restarting application or for a role, with the bytes that its client has sent."""
 
     def __init__(self, accepted: TcpAccepted, hold: Hold) -> None:
         self._accepted = accepted
@@ -637,7 +657,7 @@ class HeldConnection(HeldCall):
             reason = accepted.termination or accepted._failure or accepted.flags or "it was closed while it waited"
             if accepted.is_returned:
                 reason += "; they are lost unless the caller's sidecar finds another instance"
-            text = "the restarting %s did not get %d bytes of the held connection from %s at %s: %s"
+            text = "%s did not get %d bytes of the held connection from %s at %s: %s"
             _LOG.warning(text, self._hold.service, size_bytes, self.caller_name(), accepted.remote_address, reason)
 
     def caller_name(self) -> str:
@@ -798,7 +818,9 @@ class TcpDialed(Dialed):
             self.awaits_status = False
             self._report_start()
             self._downstream.far_accepted(self)
-            if len(data) > 1:
+            if endpoint.removed:
+                self._downstream.follow_role()
+            if len(data) > 1 and not self.closed:
                 self.data_received(data[1:])
         elif data == RELAY_BUSY:
             can_move = endpoint.has_alternative(now)

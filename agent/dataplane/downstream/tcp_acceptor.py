@@ -64,6 +64,8 @@ class TcpAcceptor(BaseAcceptor):
                 accepted.cut(NO_LONGER_ALLOWED)
             elif accepted.carries_http and not self.is_routed(accepted):
                 accepted.request_reconnect()
+            elif accepted.target.role is not None:
+                accepted.follow_role()
 
     def is_routed(self, accepted: TcpAccepted) -> bool:
         """Return whether a new connection like this one could reach the same endpoint."""

@@ -33,8 +33,8 @@ class HeldRequest(HeldCall):
         if self._bytes.fits(size_bytes):
             self._bytes.resize(exchange.bytes_received)
             return
-        text = "%s is restarting, and a request from %s got 503, because the worker has no room to hold %d bytes"
-        self._hold.reactor.repeats.warning(NO_ROOM.details, text, self._hold.service, self.caller_name(), size_bytes)
+        text = "%s, and a request from %s got 503, because the worker has no room to hold %d bytes"
+        self._hold.reactor.repeats.warning(NO_ROOM.details, text, self._hold.reason, self.caller_name(), size_bytes)
         self._release()
         exchange.fail(NO_ROOM)
 
@@ -70,8 +70,9 @@ class HeldRequest(HeldCall):
 class HeldCalls:
     """The driver of one queue. `kind` is `request` or `connection`."""
 
-    def __init__(self, reactor: Reactor, service: str, kind: str) -> None:
+    def __init__(self, reactor: Reactor, service: str, kind: str, reason: str) -> None:
         self.queue = HoldQueue()
+        self._reason = reason
         self._reactor = reactor
         self._service = service
         self._kind = kind
@@ -96,8 +97,8 @@ class HeldCalls:
                 text = "the restart of %s may depend on its calls to the restarting %s, so they are not held"
                 self._reactor.repeats.warning("hold exemption", text, call.caller_name(), self._service)
             else:
-                text = "%s is restarting and %d %ss wait for it, so further ones are not held"
-                self._reactor.repeats.warning("hold overflow", text, self._service, CALLS_MAX, self._kind)
+                text = "%s and %d %ss wait for it, so further ones are not held"
+                self._reactor.repeats.warning("hold overflow", text, self._reason, CALLS_MAX, self._kind)
             return False
         if self._timer is None:
             self._first_at = self._reactor.now
@@ -129,11 +130,12 @@ class HeldCalls:
 
 
 class Hold:
-    """The queues of one port of an application. They exist from its first restart on."""
+    """The queues of one port of an application, which exist from its first restart on, or those of a role."""
 
-    def __init__(self, reactor: Reactor, service: str) -> None:
-        self.requests = HeldCalls(reactor, service, "request")
-        self.connections = HeldCalls(reactor, service, "connection")
+    def __init__(self, reactor: Reactor, service: str, state: str = "is restarting") -> None:
+        self.reason = f"{service} {state}"
+        self.requests = HeldCalls(reactor, service, "request", self.reason)
+        self.connections = HeldCalls(reactor, service, "connection", self.reason)
         self.reactor = reactor
         self.service = service
         self.is_one_way = False

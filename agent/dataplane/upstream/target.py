@@ -18,6 +18,7 @@ from agent.dataplane.upstream.hold import Hold
 from agent.dataplane.upstream.http2_channel import ClientStream
 from agent.dataplane.upstream.multiplexed import REQUEST_BYTES_MAX, MultiplexedStream
 from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
+from agent.dataplane.upstream.role_hold import RoleHold
 from agent.dataplane.upstream.target_base import TargetBase
 from mesh.filters.session_persistence.filter import endpoint_token
 from mesh.http.fields import Headers, first_value
@@ -113,7 +114,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
         self._locality = ""
         self.dynamic: DynamicEndpoints | None = None  # set if each call has its own destination
         self.callers: CallerEndpoints | None = None  # set if connections have their caller's address
-        self.hold: Hold | None = None  # of a sidecar's application
+        self.hold: Hold | None = None  # of a sidecar's application, or of `role`
+        self.role: RoleHold | None = None
         self._bindings = Bindings()
         self._resolving: set[Attempt] = set()  # those that wait for a DNS lookup
         self.rng = rng
@@ -213,8 +215,23 @@ class PooledTarget(TargetBase, ExchangeTarget):
                 self.dynamic.close()
             self.dynamic = None if config.dynamic is None else DynamicEndpoints(self, config.dynamic)
             self._bindings.by_host = config.dynamic is not None
+        if config.role is not None or self.role is not None:
+            self._follow_role(config)
         self.close_outdated()
         self.look_around()
+
+    def _follow_role(self, config: TargetConfig) -> None:
+        role = self.role or RoleHold(self.reactor, config.service)
+        if config.role is None:
+            role.release()
+            self.role = self.hold = None
+        else:
+            role.update(config.role, config)
+            self.role, self.hold = role, role.hold
+
+    def has_lost_role(self, endpoint: Endpoint | None) -> bool:
+        """Return whether the role by which the target selects has moved from this endpoint to another."""
+        return self.role is not None and endpoint is not None and self.role.has_left(endpoint)
 
     def _update_limits(self, before: TargetConfig, config: TargetConfig) -> None:
         limits, policy, throttles = config.limits, config.retry_budget, config.throttles_retries
@@ -290,6 +307,8 @@ class PooledTarget(TargetBase, ExchangeTarget):
             endpoint.removed = True
             endpoint.close_idle()
         self._bindings.close_outdated()
+        if self.role is not None:
+            self.role.release()
         self._is_closed = True
         self._set_timer(_NEVER)
 

@@ -29,12 +29,17 @@ def migrate_resources(store: Tables, index: int, changed: set[WatchKey]) -> None
             store.config.rewrite(migrated, index, changed)
 
 
+def _address_tags(store: Tables, index: int, changed: set[WatchKey]) -> None:
+    store.catalog.settle_tags(sorted(store.catalog.virtual_ips.rows), index, changed)
+
+
 # Each step with the level that needs it.
 _STEPS: Final[tuple[tuple[int, Callable[[Tables, int, set[WatchKey]], None]], ...]] = (
     (Level.LABEL_CALLERS, _attribute_intentions),
     (Level.AUTOMATIC_INTENTIONS_YIELD, _yield_to_primary),
     (Level.ONE_SET_OF_DEFAULTS, migrate_defaults),
     (Level.ONE_SET_OF_DEFAULTS, migrate_resources),
+    (Level.ONE_SET_OF_DEFAULTS, _address_tags),
 )
 
 

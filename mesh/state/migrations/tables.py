@@ -2,6 +2,7 @@
 
 from typing import Protocol
 
+from mesh.state.catalog import Catalog
 from mesh.state.config import ConfigTable
 from mesh.state.intentions import IntentionTable
 from mesh.state.replicas import ReplicaTable
@@ -10,6 +11,7 @@ from mesh.state.replicas import ReplicaTable
 class Tables(Protocol):
     """A `Store`, which itself imports the steps."""
 
+    catalog: Catalog
     config: ConfigTable
     intentions: IntentionTable
     replicas: ReplicaTable

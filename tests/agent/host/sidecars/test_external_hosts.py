@@ -324,9 +324,9 @@ def test_the_status_of_a_backend_tls_policy(policy, reasons):
 
 def test_no_entry_or_instance_takes_a_port_of_a_cluster_ip():
     cluster_ip = "10.96.0.7"
-    owner = AddressedService("api_bank", "240.0.0.1", (cluster_ip,), ServiceAddresses(namespaces=("bank",)))
+    owner = AddressedService("api_bank", "240.0.0.1", (cluster_ip,), addresses=ServiceAddresses(namespaces=("bank",)))
     claims = ServiceAddresses(direct=((cluster_ip, 80),), namespaces=("shop",))
-    services = MeshServices((AddressedService("a_shop", "240.0.0.2", (), claims), owner))
+    services = MeshServices((AddressedService("a_shop", "240.0.0.2", addresses=claims), owner))
     assert listed_service(services.directory, cluster_ip, 80) == "api_bank"
     entry = service_entry(HOST, namespace="shop", addresses=[cluster_ip])
     assert listeners(entry, namespace="bank")[HOST].bind_address == cluster_ip

@@ -114,7 +114,7 @@ async def test_a_restarted_agent_sends_nothing_before_its_workers_have_reported(
 
 
 def test_a_service_with_invalid_entries_keeps_its_addresses_in_the_mesh():
-    row = AddressedService("api", "240.0.0.1", (), ServiceAddresses(("10.96.0.7",), (("10.0.0.1", 80),)))
+    row = AddressedService("api", "240.0.0.1", addresses=ServiceAddresses(("10.96.0.7",), (("10.0.0.1", 80),)))
     here = CallerContext("dc1", "example.consul", None)
     listeners = VirtualListeners().render([row], {"api": UpstreamInputs(None)}, (), {}, here, {}, [])
     assert [(one.bind_address, one.aliases, one.on_demand, one.target.endpoints) for one in listeners] == [

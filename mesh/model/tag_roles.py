@@ -1,0 +1,26 @@
+"""The tags that are known to state a role, because database and broker managers use these words.
+
+Any other tag becomes a role only when its sole holder loses it (`mesh.proxy.role`). That is too late for Patroni,
+which stops a primary before it moves the tag. Until then, the catalog looks as if one of two versions had crashed.
+"""
+
+from collections.abc import Iterable
+from typing import Final
+
+SOLE_ROLES: Final = frozenset(("primary", "master", "leader", "standby-leader", "active", "writer"))
+ROLES: Final = SOLE_ROLES | {"replica", "standby", "secondary", "follower", "slave", "reader"}
+
+
+def _word(tag: str) -> str:
+    """Return a tag, or the value of a label such as `role=primary`."""
+    name, _, value = tag.lower().rpartition("=")
+    return value if not name or name.endswith("role") else ""
+
+
+def is_sole_role(tag: str) -> bool:
+    """Return whether a tag states a role that only one instance has at a time."""
+    return _word(tag) in SOLE_ROLES
+
+
+def roles_in(tags: Iterable[str]) -> frozenset[str]:
+    return ROLES.intersection(map(_word, tags))
