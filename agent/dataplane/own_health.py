@@ -2,21 +2,29 @@
 
 from collections.abc import Iterable
 
-from mesh.proxy.confirmation import AgentPresence, Confirmer
+from mesh.proxy.agent_presence import AgentPresence
+from mesh.proxy.confirmation import WITHDRAWN, Confirmer
 from mesh.proxy.sidecar_config import SidecarConfig
 
 
 class OwnHealths:
-    """The confirmer of each sidecar, by proxy ID."""
+    """The confirmer of each sidecar, by proxy ID. A listener that drains keeps its sidecar's confirmer."""
 
     def __init__(self, agent: AgentPresence) -> None:
         self._agent = agent
         self.confirmers: dict[str, Confirmer] = {}
 
     def update(self, before: Iterable[SidecarConfig], after: Iterable[SidecarConfig]) -> None:
-        """Replace the confirmers of the changed and removed sidecars."""
-        for sidecar in before:
-            self.confirmers.pop(sidecar.proxy_id, None)
+        """Update the confirmers of the changed and removed sidecars."""
+        removed = {sidecar.proxy_id for sidecar in before} & self.confirmers.keys()
         for sidecar in after:
-            if sidecar.own_health is not None:
-                self.confirmers[sidecar.proxy_id] = Confirmer(self._agent, sidecar.own_health, sidecar.service_metadata)
+            own, confirmer = sidecar.own_health, self.confirmers.get(sidecar.proxy_id)
+            if own is None:
+                continue
+            removed.discard(sidecar.proxy_id)
+            if confirmer is None:
+                self.confirmers[sidecar.proxy_id] = Confirmer(self._agent, own)
+            else:
+                confirmer.update(own)
+        for proxy_id in removed:
+            self.confirmers.pop(proxy_id).update(WITHDRAWN)

@@ -127,7 +127,7 @@ class Tables:
         self._pairs = PairLog()
         self._istio = IstioCounts()
         self._listeners = Listeners(reactor)
-        self._namespaces = Namespaces(reactor, self._namespace_removed)
+        self.namespaces = Namespaces(reactor, self._namespace_removed)
         self._identities = Identities()
         self._local = LocalCalls(reactor, self._listeners)
         self.own_healths = OwnHealths(reactor.agent)
@@ -155,7 +155,7 @@ class Tables:
         self._tracing: tuple[str, float, bool, TraceForm] = "", 0.0, True, "w3c"
         self._default_tracing_endpoint = tracing_endpoint
         self._tracer = Tracer(rng)
-        self.exports = Exports(reactor, rng, self.names, self._namespaces, self._identities)
+        self.exports = Exports(reactor, rng, self.names, self.namespaces, self._identities)
         self.listed = ListedConnections(reactor, self._all_acceptors)
         self.taps = Taps(reactor.time, lambda: [acceptor.stats for acceptor in self._all_acceptors()])
 
@@ -186,7 +186,7 @@ class Tables:
         self._identities.commit(identities, change.before, config.sidecars)
         if config.netns_broker or self.config.netns_broker:
             used = frozenset(sidecar.network_namespace for sidecar in config.sidecars) - {""}
-            self._namespaces.configure(config.netns_broker, used)
+            self.namespaces.configure(config.netns_broker, used)
         self._listeners.commit(opened, change.closed)
         self._local.update(change.before, change.after)
         self.own_healths.update(change.before, change.after)
@@ -485,7 +485,7 @@ class Tables:
         config = listener_config(item.sidecar, item.listener)
         if acceptor is None:
             name = item.sidecar.network_namespace
-            namespace = Namespace(name, self._namespaces, is_plain_only=item.sidecar.mtls_on_host) if name else None
+            namespace = Namespace(name, self.namespaces, is_plain_only=item.sidecar.mtls_on_host) if name else None
             rows = no_rows if _is_workload_port(item) else partial(self._row, item.row_key)  # callers choose these
             acceptor = self._builder.build(config, self._tracer, rows, namespace)
             if isinstance(item.listener, InboundListener):  # a service's name and a workload's address lead to one port
@@ -748,7 +748,7 @@ class Tables:
         for acceptor in self._all_acceptors():
             acceptor.abort_all()
         self.exports.close()
-        self._namespaces.close()
+        self.namespaces.close()
         self._logs.close()
         self._tracer.shutdown(wait_s=SPANS_TIMEOUT_S)
 

@@ -52,6 +52,7 @@ from agent.dataplane.memory import FreedMemory
 from agent.dataplane.process.agent_requests import AgentRequests
 from agent.dataplane.process.confinement import confine, first_grants
 from agent.dataplane.process.control_socket import bind_control_socket, is_same_file, remove_control_socket
+from agent.dataplane.process.repeated_checks import RepeatedChecks
 from agent.dataplane.process.responder import Responder
 from agent.dataplane.process.shutdown import DEFAULT_DRAIN, Shutdown
 from agent.dataplane.process.startup import (
@@ -109,6 +110,7 @@ class Worker:
             ask_agent=self._requests.ask,
         )
         self._shutdown = Shutdown(self._tables)
+        self._checks = RepeatedChecks(self._reactor, self._tables)
         self._responder = Responder(self._reactor, self._tables, self._shutdown, code, sandbox_gaps)
         self._retainer = self._responder.retainer
         self._current: trio.CancelScope | None = None  # the connection of the current agent
@@ -139,6 +141,7 @@ class Worker:
             nursery.start_soon(self._announce_load)
             nursery.start_soon(self._announce_admitted)
             nursery.start_soon(self._requests.run)
+            nursery.start_soon(self._checks.run)
             nursery.start_soon(self._release_memory)
             if self._exit_with_agent:
                 nursery.start_soon(self._watch_agent)
@@ -186,6 +189,8 @@ class Worker:
 
     def _upkeep(self, path: str, made: os.stat_result) -> None:
         self._host_memory.look()
+        self._reactor.agent.tick(is_draining=self._shutdown.draining)
+        self._follow_agent()
         if self._retainer.was_retained:
             self._host_memory.mark_retained()
             self._retainer.check(is_reachable=self._current is not None or is_same_file(path, made))
@@ -205,6 +210,9 @@ class Worker:
         self._check_socket(path, made)
         if self._metrics_export.is_due(self._tables.otlp_endpoint, trio.current_time()):
             self._export_due.set()
+
+    def _follow_agent(self) -> None:
+        self._checks.refresh(is_draining=self._shutdown.draining)
 
     async def _export_metrics(self) -> None:
         while True:
@@ -305,6 +313,8 @@ class Worker:
         if self._current is scope:
             self._current = None
             self._requests.disconnect()
+            self._reactor.agent.disconnect()
+            self._follow_agent()
             self._grace.deadline = trio.current_time() + AGENT_GRACE_S
 
     def _take_over(self, scope: trio.CancelScope) -> None:
@@ -312,8 +322,10 @@ class Worker:
         if self._current is not scope:
             if self._current is not None:
                 self._current.cancel()
+                self._reactor.agent.disconnect()
             self._current = scope
             self._grace.deadline = float("inf")
+        self._reactor.agent.receive()
 
     async def _serve_requests(self, stream: trio.SocketStream, scope: trio.CancelScope) -> None:
         frames = DescriptorStream(stream)
@@ -352,6 +364,7 @@ class Worker:
                         reply = Ack(self._tables.config.version)
                     case _:
                         reply = self._responder.respond(request)
+                self._follow_agent()
                 await self._send(frames, reply, sockets)
         finally:
             frames.discard()

@@ -189,6 +189,7 @@ class Responder:
             # A bug. Crashing would interrupt all traffic, and again after each restart.
             _LOG.exception("configuration %d could not be applied", config.version)
             return self._reject(config.version, f"internal error: {error!r}; see the worker's log")
+        self._reactor.agent.configure()
         return Ack(config.version)
 
     def _reject(self, version: int, reason: str) -> Nack:

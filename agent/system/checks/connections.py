@@ -18,6 +18,7 @@ from mesh.model.check import CheckDefinition
 
 IpNetwork: TypeAlias = IPv4Network | IPv6Network
 NewSocket: TypeAlias = Callable[[socket.AddressFamily], Awaitable[socket.socket]]  # raises OSError
+NewContext: TypeAlias = Callable[[], ssl.SSLContext]  # returns a client context that trusts the host's CAs
 
 
 class Guard(NamedTuple):
@@ -36,9 +37,10 @@ class Guard(NamedTuple):
 class Connector:
     """A helper that opens TCP and TLS connections for health checks, and caches the TLS contexts between runs."""
 
-    def __init__(self, forbidden: Sequence[IpNetwork] = ()) -> None:
+    def __init__(self, forbidden: Sequence[IpNetwork] = (), new_context: NewContext = external_context) -> None:
         """Create a connector that never connects to the `forbidden` networks, even through a host name."""
         self._forbidden = forbidden
+        self._new_context = new_context
         self._contexts: dict[tuple[bool, str], ssl.SSLContext] = {}
         self._guard: Guard | None = None
         self._new_socket: NewSocket | None = None
@@ -112,7 +114,7 @@ class Connector:
         context = self._contexts.get((verify, protocol))
         if context is None:
             # Loading the system's certificates takes tens of milliseconds, so use a thread.
-            context = await trio.to_thread.run_sync(external_context)
+            context = await trio.to_thread.run_sync(self._new_context)
             if not verify:
                 context.check_hostname = False
                 context.verify_mode = ssl.CERT_NONE

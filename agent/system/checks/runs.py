@@ -5,25 +5,29 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 import trio
 
 from agent.system.checks.commands import COMMAND_TIMEOUT_S, run_os_service, run_script
-from agent.system.checks.connections import Connector, Guard, IpNetwork, NewSocket
+from agent.system.checks.connections import Connector, Guard, IpNetwork, NewContext, NewSocket
 from agent.system.checks.docker import run_docker
 from agent.system.checks.http import run_http
 from agent.system.checks.result import CheckResult
 from agent.system.checks.sockets import run_tcp, run_udp
+from agent.system.net.external_tls import external_context
 from mesh.model.check import CheckDefinition
 from mesh.model.urls import without_password
 
 Http2Run = Callable[[CheckDefinition, Connector], Awaitable[CheckResult]]
 
 TIMEOUT_S = 10.0  # default timeout of a run, unless the check type has its own
+RUNS_MAX = 128  # concurrent runs; limits the file descriptors that hanging targets can hold
+STARTS_MAX = 8  # runs started per event loop iteration, so that the process's other work is not delayed
+NEW_RUNS_PER_S = 200  # total rate for new checks; with thousands, each waits longer, up to its interval
 
 
 class CheckRuns:
     """An executor that runs a health check once, using the implementation for the check's type."""
 
-    def __init__(self, forbidden: Sequence[IpNetwork] = ()) -> None:
+    def __init__(self, forbidden: Sequence[IpNetwork] = (), new_context: NewContext = external_context) -> None:
         """Create an executor whose checks never connect to the IP networks in `forbidden`."""
-        self._connector = Connector(forbidden)
+        self._connector = Connector(forbidden, new_context)
         self._http2: Mapping[str, Http2Run] = {}
 
     async def run(
