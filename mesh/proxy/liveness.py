@@ -8,7 +8,8 @@ Zero-window probes back off to two minutes, which delays detection on a connecti
 the backoff (`TCP_RTO_MAX_MS`) is no remedy: Linux would then discard a closed socket's unsent data within seconds.
 
 With the default settings, the caller's side closes a connection to a silent peer only if it is idle in a pool, or if
-the call can move to another host. Any other connection outlasts a pause of the network, as a direct one would.
+the call can move to another host. Any other connection outlasts a pause of the network, as a direct one would, until
+the agent finds its peer lost (`mesh.proxy.lost_peers`).
 
 The accepting side cannot tell that a connection is idle: the caller may be retransmitting a request, which it could not
 safely send again after a reset. That side therefore waits too, unless one of its limits is CROWDED.

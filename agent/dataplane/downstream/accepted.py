@@ -12,6 +12,7 @@ from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics
 from mesh.gateways.client_certificates import ClientChain
 from mesh.names import ServiceRef
 from mesh.proxy.handshake_failures import OUTSIDE_CAUSES, cause_of
+from mesh.proxy.lost_peers import SilentPeer
 
 ANONYMOUS: Final = ServiceRef("")  # a caller without a certificate
 QUEUED_HANDSHAKE_S: Final = 30.0  # more for a handshake that waits for this worker; the sum is below LOST_ROOT_S
@@ -62,6 +63,12 @@ class Accepted(Connection):
 
     def describe(self) -> str:
         return f"from {self.source} at {self.remote_address}" if self.source else f"from {self.remote_address}"
+
+    def peer_instance(self) -> SilentPeer | None:
+        caller = self.caller
+        if not caller.name or caller.datacenter or caller.peer:
+            return None
+        return SilentPeer(service=caller.name, address=self.peer.removeprefix("::ffff:"))
 
     def time_is_up(self) -> None:
         """Extend a handshake's deadline once if the client's bytes wait for their turn, or may just have had it."""

@@ -13,6 +13,7 @@ from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
 from agent.dataplane.downstream.http_accepted import HttpAccepted, Instance
 from agent.dataplane.downstream.target_selection import HttpRouter
+from agent.dataplane.upstream.dialed import instance_at
 from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.http2_channel import ClientStream, Http2Channel
 from agent.dataplane.upstream.instance_probe import InstanceProbe
@@ -21,6 +22,7 @@ from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.proxy.freeze_board import FreezeBoard
 from mesh.proxy.freeze_watch import NEVER, Waiter
+from mesh.proxy.lost_peers import SilentPeer
 from mesh.proxy.port_selection import selects_http2
 
 GOAWAY_INTERVAL_S: Final = 0.5  # an application ends all its connections together, and clients need only one GOAWAY
@@ -85,6 +87,9 @@ class DialedInstance(Instance):
     def is_chosen_by(self, accepted: HttpAccepted) -> bool:
         """Return whether the peer is a client. A proxy that announces HTTP/2 may be balancing over instances."""
         return accepted.tls is None or not selects_http2(accepted.tls.selected_alpn_protocol())
+
+    def is_lost(self, lost: frozenset[SilentPeer]) -> bool:
+        return self._gets_all_calls() and instance_at(self.endpoint) in lost
 
     def is_in_doubt(self) -> bool:
         return self._probe.is_in_doubt or (self._probe.watch.is_closed and not self._target.is_local)

@@ -23,6 +23,7 @@ from mesh.proxy.freeze_watch import Waiter
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.interfaces import Caller
 from mesh.proxy.liveness import Keepalive
+from mesh.proxy.lost_peers import SilentPeer
 from mesh.proxy.port_selection import selects_http
 from mesh.proxy.relay_guard import RelayGuard
 
@@ -44,6 +45,9 @@ class Instance(Protocol):
 
     def is_restarting(self) -> bool:
         """Return whether new calls are held."""
+
+    def is_lost(self, lost: frozenset[SilentPeer]) -> bool:
+        """Return whether the instance is one of these, and its clients' calls have nowhere else to go."""
 
     def is_in_doubt(self) -> bool:
         """Return whether a probe is outstanding."""
@@ -247,6 +251,11 @@ class HttpAccepted(Accepted):
         """Do as `last` if the client has dialed one instance, so that it resolves its name again."""
         instance = self.instance
         if instance is not None and instance.is_remote():
+            self.last()
+
+    def leave_lost_instance(self, lost: frozenset[SilentPeer]) -> None:
+        instance = self.instance
+        if instance is not None and instance.is_lost(lost):
             self.last()
 
     def reports_close(self) -> bool:

@@ -38,6 +38,7 @@ from agent.dataplane.tls.contexts import peer_chain_der
 from mesh.ca.holders import is_revoked
 from mesh.names import bracketed
 from mesh.proxy.liveness import Keepalive
+from mesh.proxy.lost_peers import SilentPeer
 from mesh.proxy.relay_framing import RelayFraming
 
 SocketAddress = tuple[str, int] | tuple[str, int, int, int]  # IPv4 and IPv6, as in the socket module
@@ -217,7 +218,16 @@ class Connection(TransportOwner):
 
     def _peer_died(self) -> None:
         if self.is_worth_waiting() and self.monitor is not None and self.monitor.may_wait:
-            return
+            self.reactor.has_silent_peers = True
+        else:
+            self.abandon_peer()
+
+    def silent_peer(self) -> SilentPeer | None:
+        """Return the peer if it has stopped responding, and is an instance of a service."""
+        return self.peer_instance() if self.monitor is not None and self.monitor.is_silent() else None
+
+    def abandon_peer(self) -> None:
+        """Fail the connection, because its peer has stopped responding."""
         self.reset_on_close()  # else the kernel would keep retransmitting
         self.log_cut(PEER_TIMED_OUT)
         self._lose(PEER_TIMED_OUT)
@@ -864,6 +874,13 @@ class Connection(TransportOwner):
     def is_worth_waiting(self) -> bool:
         """Return whether the connection may be in use, and its caller would gain nothing from a new one."""
         return False
+
+    def peer_instance(self) -> SilentPeer | None:
+        """Return what identifies the peer in the catalog, or None if it is not there."""
+        return None
+
+    def leave_lost_instance(self, lost: frozenset[SilentPeer]) -> None:
+        """Make the client reconnect if it has dialed one of these instances."""
 
     def connected(self) -> None:
         """Handle the success of `connect`."""

@@ -72,7 +72,9 @@ class PeerMonitor:
     It makes no system call in the first second, so short connections cost only a timer.
     """
 
-    __slots__ = ("_keepalive", "_liveness", "_on_dead", "_options", "_reactor", "_sock", "_timer", "address")
+    __slots__ = (
+        "_keepalive", "_liveness", "_on_dead", "_options", "_reactor", "_sock", "_timer", "_was_dead", "address",
+    )  # fmt: skip
 
     def __init__(
         self, reactor: Reactor, sock: Socket, address: str, keepalive: Keepalive, on_dead: Callable[[], None]
@@ -85,12 +87,17 @@ class PeerMonitor:
         self._liveness = Liveness(keepalive, reactor.now)
         self._options: Keepalive | None = None  # those that the socket has
         self._timer: Timer | None = None
+        self._was_dead = False  # at the last check
         self._check_at(reactor.now + 1.0)
 
     @property
     def may_wait(self) -> bool:
-        """True if nobody has configured the keepalive, and a direct connection would not have failed yet."""
+        """True if nobody has configured the keepalive, and Linux would still be retransmitting."""
         return self._keepalive is DEFAULT_KEEPALIVE and read_activity(self._sock).silent_s < PAUSE_S_MAX
+
+    def is_silent(self) -> bool:
+        """Return whether the last check has found the peer dead, and nothing has arrived since."""
+        return self._was_dead and self._liveness.is_dead(read_activity(self._sock), self._reactor.now)
 
     def probe(self) -> None:
         """Probe the peer now, and give it only a few seconds to respond."""
@@ -109,7 +116,7 @@ class PeerMonitor:
         self._timer = self._reactor.call_at(math.ceil(time / TICK_S) * TICK_S, self._check)
 
     def _check(self) -> None:
-        is_dead = self._liveness.is_dead(read_activity(self._sock), self._reactor.now)
+        is_dead = self._was_dead = self._liveness.is_dead(read_activity(self._sock), self._reactor.now)
         if self._keepalive is DEFAULT_KEEPALIVE:
             self._set_options(DURING_PAUSE if is_dead else BEFORE_PAUSE)
         else:

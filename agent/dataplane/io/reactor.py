@@ -335,6 +335,7 @@ class Reactor(Clock):
         self._long_s = LONG_EVENTS * self.usual_s  # for the current turn
         self.faults = 0
         self.agent = AgentPresence()
+        self.has_silent_peers = False  # a connection may be waiting for one
         self._numbered = 0
         self.repeats = RepeatedLog(_LOG)  # for warnings that peers can trigger
         self.cuts = RepeatedLog(_LOG, CUTS_LOGGED_MAX)

@@ -2,7 +2,8 @@
 
 A configured connect timeout fails the attempt. The default one does so only if the call can move, has left, or has no
 sign that its endpoint is alive. The last condition matters because the caller's own connect timeout cannot apply: its
-sidecar has already accepted the connection.
+sidecar has already accepted the connection. For the same reason, the wait ends if the endpoint is lost
+(`mesh.proxy.lost_peers`).
 """
 
 import socket
@@ -13,7 +14,7 @@ from agent.dataplane.io.connection import HANDSHAKE_TIMED_OUT, NEVER, Connection
 from agent.dataplane.io.connection_states import HANDSHAKING, WAITING
 from agent.dataplane.io.memory_socket import Socket
 from agent.dataplane.io.namespaces import IPV4, IPV6, Namespace, Waiter
-from agent.dataplane.io.peer_monitor import set_keepalive
+from agent.dataplane.io.peer_monitor import is_retransmitting, set_keepalive
 from agent.dataplane.io.reactor import Reactor, Timer
 from agent.dataplane.io.sockets import bind_for_source_ip, leave_unpaced, tcp_socket
 from agent.dataplane.upstream.endpoint import Endpoint
@@ -22,6 +23,7 @@ from agent.system.net.key_exchange import quick_curve
 from mesh.errors import ConfigError, InvalidIdentity, Unreachable
 from mesh.nftables import FOREIGN_PRIORITY
 from mesh.proxy.liveness import keepalive_of
+from mesh.proxy.lost_peers import SilentPeer
 from mesh.proxy.sidecar_config import BUSY_WAIT_S
 from mesh.source_ip import RULES_HINT
 from mesh.traffic.policy import PoolPolicy
@@ -75,6 +77,17 @@ def _has_peer(sock: Socket) -> bool:
     except OSError:
         return False
     return True
+
+
+def instance_at(endpoint: Endpoint) -> SilentPeer | None:
+    """Return what identifies an endpoint in the catalog, or None if it does not come from there."""
+    target = endpoint.target
+    node, separator, _ = endpoint.id.partition("/")
+    if target.is_local or not separator:
+        return None
+    service = endpoint.imported or target.metrics.labels["consul_destination_service"]
+    has_mtls = isinstance(target.transport, MutualTls)
+    return SilentPeer(service=service, node=node, has_mtls=has_mtls, is_removed=endpoint.removed)
 
 
 class Dialed(Connection):
@@ -361,6 +374,7 @@ class Dialed(Connection):
         self.reactor.repeats.warning("busy", text, self.describe(), "TLS" if awaits_tls else "TCP")
         self.set_deadline(min(self.reactor.now + self.endpoint.target.connect_timeout_s, self._dialed_at + BUSY_WAIT_S))
         self._has_waited = awaits_tls
+        self.reactor.has_silent_peers = True
         # The kernel's backoff would grow to a minute, and delay the later calls that wait for this connection.
         if not awaits_tls and not self._reconnect():
             self._lose(CONNECT_TIMED_OUT)
@@ -409,6 +423,25 @@ class Dialed(Connection):
         if self._is_source_dropped():
             return False
         return self.has_caller() and not endpoint.target.has_alternative(endpoint.key, NEVER, endpoint.address)
+
+    def peer_instance(self) -> SilentPeer | None:
+        return instance_at(self.endpoint)
+
+    def silent_peer(self) -> SilentPeer | None:
+        """Return the endpoint also if its host has not completed the setup within the connect timeout."""
+        if self.established:
+            return super().silent_peer()
+        is_overdue = self.reactor.now >= self._dialed_at + self.endpoint.target.connect_timeout_s
+        if is_overdue and (not _has_peer(self.sock) or is_retransmitting(self.sock)):
+            return self.peer_instance()
+        return None
+
+    def abandon_peer(self) -> None:
+        if self.established:
+            super().abandon_peer()
+        else:
+            self._has_waited = False
+            self._lose(CONNECT_TIMED_OUT)
 
     def has_caller(self) -> bool:
         """Return whether a call uses this connection, or waits for it."""

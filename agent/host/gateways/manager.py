@@ -26,6 +26,7 @@ from agent.system.ticks import poll_on_ticks
 from mesh.errors import ConfigError
 from mesh.gateways.compiler import GatewayCompiler
 from mesh.model.catalog import GATEWAY_KINDS, MESH_GATEWAY_KIND, TERMINATING_KIND, Service
+from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import RESOURCE
 from mesh.model.sites import REDIRECT_PREFIX, SITE_PREFIX
 from mesh.names import fold
@@ -87,6 +88,10 @@ class GatewayManager:
             if group in checks
             for reason in (*checks[group].report.problems, *self._host.key_sets.problems(group))
         )
+
+    def instances(self, service: str) -> tuple[ServiceHealth, ...]:
+        """Return the instances of a service that a gateway calls, even while no server responds."""
+        return self._cluster.instances(service)
 
     def accepted(self, gateway: Service) -> SidecarConfig | None:
         """Return the configuration that a gateway's workers or the xDS server have accepted, if any."""
