@@ -19,8 +19,10 @@ def with_condition(endpoint: EndpointConfig, row: ServiceHealth, group: Instance
 
     Only an agent can change tags and metadata. An instance that was selected by them is therefore no standby.
     """
+    if group.query is not None and group.query.ignore_check_ids:  # the sidecar would not ignore them
+        return without_condition(endpoint)
     condition = _condition(row, group, datacenter)
-    if endpoint.rank == "silent" and (condition != CHECKS_PASS or group.only_passing):
+    if condition != CHECKS_PASS or group.only_passing:  # a sidecar also passes calls while a check warns
         endpoint = without_silent(endpoint)
     return replace(endpoint, condition=condition) if confirms_calls(row) else endpoint
 
