@@ -62,12 +62,13 @@ def endpoint_of(
         metadata=tuple(sorted(row.service.meta.items())),
         tags=naming_tags(row.service.tags),
         envoy_rules=row.service.meta.get(ENVOY_RULES_KEY, ""),
+        is_guess=rank == "silent",
     )
 
 
 def without_silent(endpoint: EndpointConfig) -> EndpointConfig:
     """Return an endpoint that gets no calls if its agent is silent."""
-    return replace(endpoint, rank="failing") if endpoint.rank == "silent" else endpoint
+    return replace(endpoint, rank="failing", is_guess=False) if endpoint.rank == "silent" else endpoint
 
 
 def _any_healthy(endpoints: Iterable[EndpointConfig]) -> bool:
@@ -88,11 +89,7 @@ def with_last_resorts(
     is_restarting = any(endpoint.rank == "stopping" for endpoint in endpoints)
     for ranks in (RUNNING_LAST_RESORTS, LAST_RESORTS) if is_restarting else (LAST_RESORTS,):
         endpoints = tuple(
-            replace(
-                endpoint,
-                rank="doubtful" if endpoint.id in closed else "last_resort",
-                is_guess=endpoint.rank == "silent",
-            )
+            replace(endpoint, rank="doubtful" if endpoint.id in closed else "last_resort")
             if endpoint.rank in ranks
             else endpoint
             for endpoint in endpoints

@@ -19,8 +19,6 @@ from mesh.gateways.compiler import GatewayCompiler
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import NODE_MAINTENANCE_ID, SERF_HEALTH_ID, Check, ServiceHealth
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
-from mesh.model.kubernetes_services import STILL_SERVING
-from mesh.model.last_resort import IN_MAINTENANCE
 from mesh.proxy.gate import NEVER
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.proxy_defaults import with_defaults
@@ -42,14 +40,14 @@ SERVICE_S = 0.05  # so an instance serves 20 calls a second
 ONE_ZONE_LOAD_MAX = 0.4  # a caller that prefers its zone uses only half of the instances
 RUNS_MAX = 6  # of a scenario that seems to miss the margin
 POD = {"external-source": "kubernetes"}
-STATES = {  # an instance's critical check with its output, and its metadata
+STATES = {  # an instance's critical check with its cause, and its metadata
     "healthy": ("", "", {}),
-    "silent": (SERF_HEALTH_ID, "Agent not live or unreachable", {}),
-    "failing": ("alias", "HTTP GET: 500", {}),
-    "node maintenance": (NODE_MAINTENANCE_ID, "", {}),
-    "service maintenance": ("alias", f"{IN_MAINTENANCE}: an upgrade", {}),
-    "unready": ("alias", "", POD),
-    "terminating": ("alias", STILL_SERVING, POD),
+    "silent": (SERF_HEALTH_ID, None, {}),
+    "failing": ("alias", "", {}),
+    "node maintenance": (NODE_MAINTENANCE_ID, "maintenance", {}),
+    "service maintenance": ("alias", "maintenance", {}),
+    "unready": ("alias", "not_ready", POD),
+    "terminating": ("alias", "terminating", POD),
 }
 OUT_OF_SERVICE = ("node maintenance", "service maintenance", "unready", "terminating")
 
@@ -106,7 +104,7 @@ class Scenario:
     def target(self, states):
         """Render the caller's target for instances in these states."""
         rows = tuple(itertools.starmap(_row, enumerate(states)))
-        config = _cluster(self.setting, self.avoids_unhealthy).config
+        config = cluster_with(self.setting, self.avoids_unhealthy).config
         host = replace(HOST, locality=LOCALITY)
         if self.setting.startswith("Ingress"):
             name = careless_team.GATEWAY
@@ -138,20 +136,21 @@ _KEYS = [random.Random(user).getrandbits(64) for user in range(500)]
 
 
 @cache
-def _cluster(setting, avoids_unhealthy):
+def cluster_with(setting, avoids_unhealthy):
     others = {} if avoids_unhealthy else {"protocol": "http", "avoid_unhealthy_instances": False}
     defaults = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": {**STORED_DEFAULTS, **others}})
     return Cluster(defaults, *SETTINGS[setting])
 
 
 def _row(number, state):
-    check_id, output, meta = STATES[state]
+    check_id, cause, meta = STATES[state]
     node = Node(f"host{number}", f"10.0.0.{number + 1}", meta={"region": "north", "zone": "ab"[number % 2]})
     proxy = Proxy(destination_service_name="api", destination_service_id="api", local_service_port=8080)
     sidecar = Service(
         "api-sidecar-proxy", "api-sidecar-proxy", kind="connect-proxy", port=21000, proxy=proxy, meta=meta
     )
-    checks = (Check(node.node, check_id, check_id, "critical", output=output),) if check_id else ()
+    checks = (Check(node.node, "listening", "listening", "passing", cause="", is_repeatable=True),)
+    checks += (Check(node.node, check_id, check_id, "critical", cause=cause),) if check_id else ()
     return sidecar_instance(ServiceHealth(node, sidecar, checks))
 
 

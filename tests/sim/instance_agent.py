@@ -141,8 +141,8 @@ class Agent:
         run = InstanceRecord(name=entry.meta["mesh-workload-name"], port=sidecar.port, labels=sidecar.meta)
         self.instances.receive_registration(workload_id, entry.service, run)
 
-    def put_check(self, check_id, service_id, status="critical", output="", notes="", *, is_stored=False):
-        self.checks[check_id] = Check("host", check_id, "", status, notes, output, service_id)
+    def put_check(self, check_id, service_id, status="critical", output="", notes="", *, cause="", is_stored=False):
+        self.checks[check_id] = Check("host", check_id, "", status, notes, output, service_id, cause=cause)
         if is_stored:
             self.stored_checks[check_id] = self.checks[check_id]
 
@@ -180,7 +180,9 @@ class Agent:
                 case outputs.SetHold():
                     (self.held.add if effect.config else self.held.discard)(effect.sidecar_port)
                 case outputs.FailCheck() if check := self.checks.get(effect.check_id):
-                    self.checks[effect.check_id] = replace(check, status="critical", output=effect.output)
+                    self.checks[effect.check_id] = replace(
+                        check, status="critical", output=effect.output, cause=effect.cause
+                    )
                 case outputs.Log():
                     self.log.append(effect.text)
         self.core.effects.clear()
@@ -200,9 +202,17 @@ class Agent:
             case outputs.ReportHealth():
                 for result in write.results:
                     run = self.checks[result.check_id].notes
-                    self.put_check(result.check_id, workload_id, result.status, result.output, run, is_stored=True)
+                    self.put_check(
+                        result.check_id,
+                        workload_id,
+                        result.status,
+                        result.output,
+                        run,
+                        cause=result.cause,
+                        is_stored=True,
+                    )
             case outputs.AddMark() if write.service_id in self.entries or write.service_id in self.applications:
-                self.put_check(write.check_id, write.service_id, output=write.output)
+                self.put_check(write.check_id, write.service_id, output=write.output, cause=write.cause)
                 self.report_check(write.service_id)
             case outputs.RemoveMark() if mark := self.checks.pop(write.check_id, None):
                 self.report_check(mark.service_id)

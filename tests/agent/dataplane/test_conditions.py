@@ -39,18 +39,14 @@ class Instances:
         self._open.append(listener.close)
         return listener
 
-    def apply(self, *instances, destination=None, metadata=(), **target):
+    def apply(self, *instances, destination=None, **target):
         """Configure instances, each with the fields of its endpoint and its own health."""
         authority, sidecars, endpoints = self.pair.authority, [], []
         for at, (fields, health) in enumerate(instances):
             endpoints.append(EndpointConfig(f"n{at}/api", self.address, 21000 + at, **fields))
             inbound = InboundListener(self.address, 21000 + at, self.address, 8080 + at, default_allow=True)
             inbound = replace(inbound, **_listening(destination or self._protocol))
-            sidecars.append(
-                self._sidecar(
-                    "api", proxy_id=f"api-{at}", inbound=inbound, own_health=health, service_metadata=metadata
-                )
-            )
+            sidecars.append(self._sidecar("api", proxy_id=f"api-{at}", inbound=inbound, own_health=health))
         target = TargetConfig(
             "api", (authority.spiffe_id("api"),), tuple(endpoints), detects=self._protocol == "auto", **target
         )
@@ -149,8 +145,8 @@ def test_an_instance_declines_the_calls_for_a_role_that_it_has_lost(instances_of
         (writable, ("pg",), "ro", False),
         (writable, ("replica",), "rw", False),
     ):
-        instance = {"condition": condition}, OwnHealth(passes=True, tags=tags)
-        mesh.apply(instance, metadata=(("mode", mode),), is_outdated=True)
+        instance = {"condition": condition}, OwnHealth(passes=True, tags=tags, metadata=(("mode", mode),))
+        mesh.apply(instance, is_outdated=True)
         assert mesh.call(kind) == (expected(kind, b"old") if passes else b"")
 
 

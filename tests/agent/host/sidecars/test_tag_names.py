@@ -109,9 +109,7 @@ def test_a_workloads_hosts_file_has_the_names_of_tags():
 )
 def test_a_subset_by_tag_lists_the_instances_with_and_without_it(expression, wanted):
     rows = [pg(1, "primary", "eu"), pg(2, "replica", "eu")]
-    role = rendered(rows, default_subset(expression))[
-        PG.address
-    ].target.role
+    role = rendered(rows, default_subset(expression))[PG.address].target.role
     assert (role and ([one[:2] for one in role.holders], [one[:2] for one in role.others], role.is_known)) == wanted
 
 
