@@ -3,9 +3,10 @@
 import pytest
 
 from tests.sim.excluded_calls import Cluster, search
-from tests.support.host.seeds import seeds
 
 pytestmark = pytest.mark.slow
+
+SEEDS = range(200)
 
 
 class Guessing(Cluster):

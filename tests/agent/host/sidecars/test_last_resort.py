@@ -18,8 +18,14 @@ from tests.support.state.peerings import exports, mesh_gateway, sidecar
 
 SILENT = Check("", "serfHealth", "Serf Health Status", "critical")
 FAILING, WARNING = Check("", "up", "up", "critical"), Check("", "up", "up", "warning")
-UNHEALTHY, DRAINED = (Check("", "alias", "alias", "critical", cause=one) for one in ("unhealthy_container", "stopping"))
 MAINTENANCE = Check("", NODE_MAINTENANCE_ID, "maintenance", "critical")
+
+
+def alias(cause):
+    return Check("", "alias", "alias", "critical", cause=cause, is_repeatable=True)
+
+
+UNHEALTHY, DRAINED = alias("unhealthy_container"), alias("stopping")
 
 
 def with_checks(command, *checks):
@@ -50,6 +56,8 @@ async def called(backend, upstream: Upstream = API, **fields):
         ([instance(1, DRAINED, MAINTENANCE), instance(2, UNHEALTHY, FAILING)], []),
         ([instance(1, DRAINED), instance(2, UNHEALTHY)], ["n2"]),
         ([instance(1, DRAINED), instance(2, SILENT)], ["n1", "n2"]),
+        ([instance(1, DRAINED), instance(2, SILENT, DRAINED)], ["n1", "n2"]),
+        ([instance(1, DRAINED), instance(2, SILENT, UNHEALTHY)], ["n1", "n2"]),
         ([instance(1), instance(2, UNHEALTHY)], ["n1"]),
         ([instance(1, SILENT), instance(2, SILENT, WARNING)], ["n1", "n2"]),
         ([instance(1, SILENT), instance(2, FAILING)], ["n1"]),
@@ -97,7 +105,7 @@ async def test_only_a_peers_healthy_instance_is_called_through_its_silent_gatewa
 
 @pytest.mark.parametrize("by_default", [True, False])
 async def test_only_a_silent_agent_or_a_closed_port_leaves_an_instance_doubtful(autojump_clock, backend, by_default):
-    closed = Check("", "alias", "alias", "critical", cause="port_closed")
+    closed = alias("port_closed")
     cases = [(), (SILENT,), (closed,), (SILENT, closed), (closed, MAINTENANCE), (SILENT, FAILING)]
     for number, checks in enumerate(cases, 1):
         await backend.apply(instance(number, *checks))
@@ -108,16 +116,12 @@ async def test_only_a_silent_agent_or_a_closed_port_leaves_an_instance_doubtful(
     assert [one.id[:2] for one in endpoints if one.doubtful] == ["n2", "n3", "n4"]
 
 
-def alias(cause):
-    return Check("", "alias", "alias", "critical", cause=cause)
-
-
 @pytest.mark.parametrize(
     ("command", "rank", "without_mtls"),
     [
         (instance(1, WARNING), "healthy", "healthy"),
         (instance(1, SILENT), "silent", "failing"),
-        (instance(1, SILENT, alias("port_closed")), "doubtful", "failing"),
+        (instance(1, SILENT, alias("port_closed")), "silent", "failing"),
         (instance(1, UNHEALTHY), "starting", "starting"),
         (instance(1, DRAINED), "stopping", "stopping"),
         (instance(1, alias("terminating")), "terminating", "terminating"),
@@ -155,6 +159,8 @@ async def test_maintenance_is_known_in_other_datacenters_and_at_peers(autojump_c
         (instance(2, UNHEALTHY), [Instances("api")], True),
         (instance(2, DRAINED), [Instances("api")], False),
         (instance(2, SILENT), [Instances("api")], False),
+        (instance(2, SILENT, DRAINED), [Instances("api")], False),
+        (instance(2, SILENT, UNHEALTHY), [Instances("api")], False),
         (instance(2, meta={"mesh-closed-ports": "80"}), [Instances("api")], False),
         (instance(2), [Instances("api", filter="Node.Node == n1")], False),
         (instance(2, FAILING), [Instances("api"), Instances("backup")], True),

@@ -17,7 +17,9 @@ from tests.support.sidecars.managed_sidecars import proxy_of
 
 HERE = replace(HOST, node="n1", address="10.0.0.1")
 CUT_OFF = replace(HERE, is_cut_off=True)
-FAILING, SILENT = Check("", "up", "up", "critical"), Check("", "serfHealth", "Serf Health Status", "critical")
+FAILING = Check("", "up", "up", "critical", cause="", is_repeatable=True)
+SILENT = Check("", "serfHealth", "Serf Health Status", "critical")
+PASSING = replace(FAILING, status="passing")
 POD, CONTAINER = {"network_namespace": "one"}, {"network_namespace": "one", "host_workload": True}
 
 
@@ -67,7 +69,7 @@ def test_the_callers_namespace_and_the_default_bind_address_count_too():
     ("rows", "states"),
     [
         ([row(2, FAILING)], ["healthy"]),
-        ([row(2, meta={CLOSED_PORTS_KEY: "80"})], ["healthy"]),
+        ([row(2, PASSING, meta={CLOSED_PORTS_KEY: "80"})], ["healthy"]),
         ([row(1, FAILING), row(2, FAILING, SILENT)], ["excluded", "healthy"]),
         ([row(2, FAILING), row(3)], ["doubtful", "healthy"]),
         ([row(2, FAILING), row(3, SILENT)], ["doubtful", "healthy"]),
