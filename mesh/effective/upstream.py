@@ -11,8 +11,8 @@ service-defaults. The target's policy is from `mesh.traffic.effective`.
 | mesh gateway mode | the upstream; `Overrides`; the proxy; `Defaults`; the caller's service-defaults; the chain |
 | load balancing | the target's policy; service-resolver; round robin |
 
-With `avoid_unhealthy_instances`, a target without outlier detection or failure accrual of its own gets Mesh's default
-ejection in place of Envoy's, and least request in place of round robin.
+With `avoid_unhealthy_instances`, a target without outlier detection of its own gets Mesh's default ejection in place of
+Envoy's, and least request in place of round robin.
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -31,7 +31,7 @@ from mesh.traffic.entries.defaults import InstanceRateLimit, PassiveHealthCheck,
 from mesh.traffic.entries.schema import Settings
 from mesh.traffic.fields import LenientTable, Table, positive
 from mesh.traffic.neutral import TargetPolicy
-from mesh.traffic.policy import Limits, LoadBalancing, OutlierDetection
+from mesh.traffic.policy import ENVOY_OUTLIER_DETECTION, Limits, LoadBalancing, OutlierDetection
 from mesh.traffic.ports import Port, policy_at
 from mesh.traffic.resolver import outlier_detection_of, rate_limit_of
 
@@ -48,12 +48,11 @@ class UpstreamConfig(msgspec.Struct, frozen=True):
     service_port: int
     connect_timeout_s: float
     limits: Limits
-    outlier: OutlierDetection
+    outlier: OutlierDetection | None
     rate_limit: RateLimit | None
     registered_protocol: str = ""
     gateway_mode: str = ""
     avoids_unhealthy: bool = False  # the proxy's setting
-    has_outlier: bool = False  # otherwise `outlier` is only Envoy's default, and yields to Mesh's
 
     def protocol_override(self, port: Port, *, is_declared: bool) -> str:
         """Return the protocol that the caller sets for a port, or "". `is_declared`: the upstream names that port."""
@@ -62,19 +61,20 @@ class UpstreamConfig(msgspec.Struct, frozen=True):
     def target_policy(self, chain: Chain, target: ChainTarget, ports: Iterable[int] = ()) -> TargetPolicy:
         """Return the policy in effect for the caller's connections to a target, whose port has these numbers."""
         policy = policy_at(chain.policies.get(fold(target.name), TargetPolicy()), ports)
-        has_rule = self.has_outlier or policy.outlier is not None or policy.probation is not None
-        # As in Consul, panic mode is off: calls fail if no instance is healthy.
-        standard = LoadBalancing() if self.avoids_unhealthy else _ROUND_ROBIN
-        consul_balancing = replace(target.load_balancing or standard, panic_threshold=0.0)
-        balancing = policy.load_balancing or consul_balancing
-        if policy.inherit_algorithm and target.load_balancing is not None:
-            locality = consul_balancing.locality if balancing.locality == "ignore" else balancing.locality
-            balancing = replace(consul_balancing, locality=locality, panic_threshold=balancing.panic_threshold)
+        of_resolver = target.load_balancing
+        balancing = policy.load_balancing or of_resolver or (LoadBalancing() if self.avoids_unhealthy else _ROUND_ROBIN)
+        if policy.inherit_algorithm and of_resolver is not None:
+            balancing = replace(
+                of_resolver,
+                locality=of_resolver.locality if balancing.locality == "ignore" else balancing.locality,
+                panic_threshold=balancing.panic_threshold,
+                slow_start=balancing.slow_start,
+            )
         return replace(
             policy,
             connect_timeout_s=self.connect_timeout_s or target.connect_timeout_s or policy.connect_timeout_s,
             load_balancing=balancing,
-            outlier=None if self.avoids_unhealthy and not has_rule else policy.outlier or self.outlier,
+            outlier=policy.outlier or self.outlier or (None if self.avoids_unhealthy else ENVOY_OUTLIER_DETECTION),
             limits=replace(
                 policy.limits,
                 connections_max=policy.limits.connections_max or self.limits.connections_max,
@@ -120,11 +120,12 @@ def upstream_config(
         service_port=registered.count("ServicePort"),
         connect_timeout_s=positive(given.connect_timeout_ms) / 1000.0,
         limits=Limits(*map(positive, limits)),
-        outlier=converted(outlier_detection_of, PassiveHealthCheck, "PassiveHealthCheck", "PassiveHealthCheck"),
+        outlier=converted(outlier_detection_of, PassiveHealthCheck, "PassiveHealthCheck", "PassiveHealthCheck")
+        if values.get("PassiveHealthCheck")
+        else None,
         rate_limit=converted(rate_limit_of, InstanceRateLimit, "RateLimit", "rate_limit"),
         gateway_mode=upstream.mesh_gateway_mode or mode,
         avoids_unhealthy=avoids_unhealthy,
-        has_outlier=bool(values.get("PassiveHealthCheck")),
     )
 
 

@@ -2,15 +2,24 @@
 
 from typing import Final
 
+from msgspec import UNSET
 from msgspec.structs import replace
 
 from mesh.envoy.builder import Builder
+from mesh.envoy.endpoints import is_usable_by_envoy, listed_endpoints
 from mesh.envoy.proto import UINT32_MAX, duration
 from mesh.envoy.resources import Json
 from mesh.proxy.failover import PENALTY_S_MAX, PENALTY_S_MIN
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxyconfig.mesh_gateway import HOP_FAILURE_ACCRUAL
-from mesh.traffic.policy import LoadBalancing, OutlierDetection, Probation, RetryBudget
+from mesh.traffic.policy import (
+    EJECTION_PERCENT_DEFAULT,
+    ENVOY_OUTLIER_DETECTION,
+    LoadBalancing,
+    OutlierDetection,
+    Probation,
+    RetryBudget,
+)
 
 _SAME_IN_ENVOY: Final = (
     "consecutive_5xx", "enforcing_consecutive_5xx", "consecutive_gateway_failure",
@@ -42,8 +51,9 @@ _BY_DEFAULT: Final = replace(
     consecutive_5xx=6,
     enforcing_consecutive_5xx=100,
     consecutive_local_origin_failure=2,  # a single reset is one too
-    max_ejection_percent=50,
+    max_ejection_percent=UNSET,
 )
+_DEFAULT_EJECTION_PERCENT: Final = 50
 # Envoy draws with replacement, so with two choices a hanging endpoint of two would keep a quarter of the requests.
 _DEFAULT_CHOICES: Final = 8
 _RESELECTIONS: Final = 5  # as in Istio
@@ -111,7 +121,7 @@ def _algorithm(policy: LoadBalancing) -> Json:
 def outlier_detection(builder: Builder, target: TargetConfig) -> Json | None:
     """Return the cluster's outlier detection, which also stands in for failure accrual and for failover."""
     policy = target.outlier
-    if policy == OutlierDetection() and (target.probation is not None or target.spans_clusters):
+    if policy == ENVOY_OUTLIER_DETECTION and (target.probation is not None or target.spans_clusters):
         policy = None  # every upstream has this default, which ejects none of up to nine endpoints
     if target.probation is not None:
         instead = "Envoy ejects after consecutive 5xx responses" if policy is None else "only outlier detection applies"
@@ -130,11 +140,34 @@ def outlier_detection(builder: Builder, target: TargetConfig) -> Json | None:
         return None
     if policy.error_statuses:
         builder.approximate(f"the error statuses of outlier detection for {target.name}", "every 5xx is an error")
+    if policy.has_own_limit:
+        policy = replace(policy, max_ejection_percent=policy.limit_percent)
+    else:
+        percent, allows_one = default_ejection_limit(target)
+        policy = replace(policy, max_ejection_percent=percent, always_eject_one_host=allows_one)
     times = {name: duration(getattr(policy, f"{name}_s")) for name in _OUTLIER_TIMES}
     times["max_ejection_time"] = duration(max(policy.max_ejection_time_s, policy.base_ejection_time_s))
     fields = {**{name: getattr(policy, name) for name in _SAME_IN_ENVOY}, **times}
     # A handshake with a sidecar does not show that its application has recovered.
     return {**fields, "successful_active_health_check_uneject_host": False} if target.spans_clusters else fields
+
+
+def default_ejection_limit(target: TargetConfig) -> tuple[int, bool]:
+    """Return `max_ejection_percent` and `always_eject_one_host` for outlier detection without a limit of its own.
+
+    Envoy would eject its last healthy endpoint, so both depend on their number. They take few values, because a changed
+    cluster loses its connections and its ejections. A rule keeps the limit of the default ejection that it replaces.
+    """
+    has_rule = target.outlier is not None and not target.outlier.has_own_limit
+    if not has_rule and (target.outlier is not None or not target.avoids_unhealthy):
+        return 0, False  # the cluster does not use these
+    listed = listed_endpoints(target, target.endpoints)
+    usable = len([endpoint for endpoint in listed if is_usable_by_envoy(endpoint) and not endpoint.denied])
+    wanted = _DEFAULT_EJECTION_PERCENT if target.avoids_unhealthy else EJECTION_PERCENT_DEFAULT
+    steps = (percent for percent in (wanted, EJECTION_PERCENT_DEFAULT) if len(listed) * percent // 100 < max(1, usable))
+    percent = next(steps, 0)
+    # Under a rule, the cluster changes when one endpoint is left, which ends its ejection. The default's are short.
+    return percent, usable > 1 and (has_rule or percent < wanted)
 
 
 def health_checks(target: TargetConfig) -> Json:

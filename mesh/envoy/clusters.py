@@ -6,14 +6,19 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final, NamedTuple
 
-from mesh.envoy.balancing import circuit_breakers, health_checks, load_balancer, outlier_detection
+from mesh.envoy.balancing import (
+    circuit_breakers,
+    default_ejection_limit,
+    health_checks,
+    load_balancer,
+    outlier_detection,
+)
 from mesh.envoy.builder import Builder
-from mesh.envoy.endpoints import IDENTITY_KEY, load_assignment
+from mesh.envoy.endpoints import IDENTITY_KEY, listed_endpoints, load_assignment
 from mesh.envoy.proto import ADS, duration, extension, set_fields, typed_config
 from mesh.envoy.resources import Json
 from mesh.envoy.tls import is_usable, mesh_upstream, originated_upstream
 from mesh.model.destinations import split_label
-from mesh.model.last_resort import OUT_OF_SERVICE
 from mesh.nftables import FOREIGN_PRIORITY
 from mesh.proxy.external_match import is_ip_address
 from mesh.proxy.keep_alive import LOCAL_ASSUMED_S
@@ -223,14 +228,13 @@ def assignment_inputs(
     target: TargetConfig, endpoints: Sequence[EndpointConfig], locality: str
 ) -> tuple[Sequence[EndpointConfig], LoadBalancing, str, str | None, bool]:
     """Return the arguments of `load_assignment` after the name."""
-    chosen, policy = tuple(endpoints), target.load_balancing
-    ejects_by_default = target.avoids_unhealthy and target.outlier is None
-    if policy.panic_threshold:  # Envoy's panic mode uses every endpoint that it knows, even a DRAINING one
-        chosen = tuple(endpoint for endpoint in chosen if endpoint.rank not in OUT_OF_SERVICE)
-    elif ejects_by_default and policy.locality == "ignore" and len({one.priority for one in chosen}) == 1:
-        # Envoy's limit on ejections is a share of all endpoints, so with unhealthy ones it could eject the last other.
-        chosen = tuple(endpoint for endpoint in chosen if endpoint.healthy)
-    return chosen, policy, locality, _host_name(target), target.spans_clusters
+    return (
+        listed_endpoints(target, endpoints),
+        target.load_balancing,
+        locality,
+        _host_name(target),
+        target.spans_clusters,
+    )
 
 
 def needs_only_eds(old: TargetConfig, new: TargetConfig) -> bool:
@@ -240,6 +244,7 @@ def needs_only_eds(old: TargetConfig, new: TargetConfig) -> bool:
         or old.tls is not None
         or old.unavailable_status != 503
         or _is_denied(old) != _is_denied(new)
+        or default_ejection_limit(old) != default_ejection_limit(new)
     ):
         return False
     is_inline = (_has_host_name(one.endpoints) or _has_repeated_address(one.endpoints) for one in (old, new))

@@ -5,12 +5,29 @@ from typing import Final
 
 from mesh.envoy.proto import set_fields, socket_address
 from mesh.envoy.resources import Json
+from mesh.model.last_resort import OUT_OF_SERVICE
 from mesh.proxy.balancing.levels import distance, locality_weight
-from mesh.proxy.sidecar_config import EndpointConfig
+from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
 from mesh.traffic.policy import LoadBalancing
 
 IDENTITY_KEY: Final = "spiffe_id"  # in an endpoint's metadata, selects the cluster's transport socket
 _LOCALITY_PARTS: Final = ("region", "zone", "sub_zone")
+
+
+def listed_endpoints(target: TargetConfig, endpoints: Sequence[EndpointConfig]) -> tuple[EndpointConfig, ...]:
+    """Return those of a target's endpoints that Envoy gets to know."""
+    policy = target.load_balancing
+    if policy.panic_threshold:  # Envoy's panic mode uses every endpoint that it knows, even a DRAINING one
+        return tuple(endpoint for endpoint in endpoints if endpoint.rank not in OUT_OF_SERVICE)
+    has_default_limit = target.avoids_unhealthy and (target.outlier is None or not target.outlier.has_own_limit)
+    if has_default_limit and policy.locality == "ignore" and len({one.priority for one in endpoints}) == 1:
+        # Envoy's limit on ejections is a share of all endpoints, and unhealthy ones matter only to failover.
+        return tuple(endpoint for endpoint in endpoints if endpoint.healthy)
+    return tuple(endpoints)
+
+
+def is_usable_by_envoy(endpoint: EndpointConfig) -> bool:
+    return endpoint.healthy and not endpoint.is_guess  # Envoy sends no condition
 
 
 def load_assignment(
@@ -61,7 +78,7 @@ def _endpoint(one: EndpointConfig, host_name: str | None, *, skips_checks: bool)
         endpoint["health_check_config"] = {"disable_active_health_check": True}
     rendered: Json = {
         "endpoint": endpoint,
-        "health_status": "HEALTHY" if one.healthy and not one.is_guess else "UNHEALTHY",  # Envoy sends no condition
+        "health_status": "HEALTHY" if is_usable_by_envoy(one) else "UNHEALTHY",
         "load_balancing_weight": one.weight,
     }
     if one.spiffe_id:

@@ -6,7 +6,7 @@ Only failures eject. A slow or frozen endpoint gets fewer calls because its unan
 | Rule | Applies | Ends |
 |---|---|---|
 | A connection fails or is overdue | by default, across clusters, and beside a standby | with a probe, or expires |
-| More errors and timeouts than its peers (`comparison`) | by default, without the next two | with a probe, or expires |
+| More errors and timeouts than its peers (`comparison`) | by default | with a probe, or expires |
 | Envoy's counts (`outlier`) | if configured | after a time |
 | Linkerd's counts (`failure_accrual`) | if configured | with a probe |
 
@@ -14,7 +14,10 @@ An endpoint that one of the first two has ejected is still the last resort (`fai
 priority level, so an application's errors never move traffic to another cluster. Each worker gathers its own evidence,
 but the second rule costs failed requests, so they share its ejections and probes (`ejection_board`).
 
-The rules only set the thresholds of ejection. Under each, the standbys reinforce healthy endpoints that are in trouble.
+A configured rule replaces only what it names. Its thresholds decide on errors and timeouts, but it does not see the
+calls that their callers abandon, so those are still compared. If outlier detection has no limit of its own, the
+outliers beyond its default limit are ejected as by the second rule, and its ejections end once no other endpoint works.
+Under each rule, the standbys reinforce healthy endpoints that are in trouble.
 
 After changing a rule, run `python -m tests.sim.ejection_search`, which looks for the cases in which it does harm, and
 `python -m tests.sim.balancing_safety`.
@@ -349,7 +352,7 @@ class Health(Load):
             if not is_idle and not self.is_stopping:
                 self._timed_out(began_at, now)
                 if now - began_at > (FACTOR * self.usual_s or LATE_MARGIN_S):
-                    self._blame("hanging", now, probe=False, pinned=False)
+                    self._blame("hanging", now, probe=False, pinned=False, is_abandoned=True)
         cause = self.gate.cause
         if cause == "failure_accrual":
             if probe and self.gate.withdrawn():
@@ -473,7 +476,9 @@ class Health(Load):
         if peers.held < SINGLED_OUT_MIN:
             self.waiting = {call: began_at for call, began_at in self.waiting.items() if began_at >= before}
 
-    def _blame(self, cause: EjectionCause, now: float, *, probe: bool, pinned: bool) -> None:
+    def _blame(
+        self, cause: EjectionCause, now: float, *, probe: bool, pinned: bool, is_abandoned: bool = False
+    ) -> None:
         peers, ejector, score = self.peers, self._ejector, self._errors
         if probe and self.gate.phase == "probing" and self.gate.cause in COMPARED_CAUSES:
             self.misses += 1
@@ -488,7 +493,7 @@ class Health(Load):
         self.misses += 1
         if self.misses >= _STRAINED_MISSES:
             self.strained_at = now
-        if not ejector.compares:
+        if not ejector.compares or (ejector.has_rule and not is_abandoned):
             return
         draw = ejector.rng.random
         if not self.yields and not self._is_needed(peers, now):
@@ -498,9 +503,20 @@ class Health(Load):
         ejector.owner.skip_turns(int(draw() * min(len(peers.members), SKIPPED_TURNS_MAX)))
         if score.value >= CONCLUSIVE and self._may_go(peers, now):
             peers.errors.reset(score, _RETURNING_SCORE)
-            if now > self._expires_at or self._penalty_s < PENALTY_S_MIN:
-                self._penalty_s = PENALTY_S_MIN  # so the first is twice that: unlike a connection, a probe may fail
-            self._eject(cause, now)
+            self._eject_for_calls(cause, now)
+
+    def exceeded_limit(self, now: float) -> None:
+        """Eject an outlier for which the default limit of outlier detection has no room, unless its peers fail too."""
+        peers = self.peers
+        if peers is None or self.gate.cause is not None or not self._ejector.compares:
+            return
+        if self._may_go(peers, now) and not peers.is_strained(now, RECENT_S, self):
+            self._eject_for_calls("errors", now)
+
+    def _eject_for_calls(self, cause: EjectionCause, now: float) -> None:
+        if now > self._expires_at or self._penalty_s < PENALTY_S_MIN:
+            self._penalty_s = PENALTY_S_MIN  # so the first is twice that: unlike a connection, a probe may fail
+        self._eject(cause, now)
 
     def _is_needed(self, peers: Peers, now: float) -> bool:
         is_useful = self.misses < _USELESS_MISSES or peers.is_overloaded(now, self)
@@ -509,7 +525,7 @@ class Health(Load):
     def _may_go(self, peers: Peers, now: float) -> bool:
         healthy = len([one for one in peers.members if one.healthy])
         others = len([one for one in peers.members if one is not self and one.is_serving])
-        return others >= max(1, healthy // 2) and not self._is_needed(peers, now)
+        return others >= max(1, healthy // 2) and not self._is_needed(peers, now) and self._ejector.has_room()
 
     def _accrue_failure(self, now: float, *, probe: bool) -> None:
         before = self.gate.state
@@ -520,6 +536,7 @@ class Health(Load):
 
     def _suspend(self, cause: EjectionCause, now: float) -> None:
         ejector, gate = self._ejector, self.gate
+        ejector.recall_outliers(self, now)
         if gate.cause is None:
             if ejector.suspends and (ejector.suspends_last or ejector.has_other(self, if_reachable=True)):
                 self._penalty_s = 0.0
@@ -566,7 +583,8 @@ class Health(Load):
 class Ejector:
     """The rules of one target. Its owner calls `wake` at `wakes_at`, and `review` before each choice of an endpoint.
 
-    With `suspends`, a failed connection ejects an endpoint, and with `compares` also errors and timeouts do.
+    With `suspends`, a failed connection ejects an endpoint, and with `compares` also errors and timeouts do. If the
+    target `has_rule`, that counts them instead.
     """
 
     def __init__(self, owner: Owner, rng: random.Random, row: Row | None = None) -> None:
@@ -578,6 +596,7 @@ class Ejector:
         self.suspends = False
         self.suspends_last = False
         self.compares = False
+        self.has_rule = False
         self.hashes = False
         self.has_standby = False  # an endpoint may be doubtful or ejected
         self.reinforced_until = 0.0  # 0 unless the doubtful endpoints get calls
@@ -595,19 +614,22 @@ class Ejector:
                 health.join(None)
         has_standby = any(health.doubtful for health in self._members.values())
         has_peers = self._has_peers = (config.avoids_unhealthy or has_standby) and len(self._members) > 1
-        has_rule = config.outlier is not None or config.probation is not None
+        self.has_rule = config.outlier is not None or config.probation is not None
+        is_turned_off = config.outlier is not None and not config.outlier.is_enforcing
         self.hashes = bool(config.load_balancing.hash_policies)
         self.suspends, self.suspends_last = has_peers or config.spans_clusters, config.spans_clusters
         self.has_standby = True
         # A hash sends one user's bad requests to one endpoint, which then differs from its peers without being sick.
-        self.compares = has_peers and config.avoids_unhealthy and not (has_rule or self.hashes)
+        self.compares = has_peers and config.avoids_unhealthy and not (is_turned_off or self.hashes)
         if self.compares and self.board is None and self._row is not None:
             self.board = EjectionBoard(self._row)
         self._groups = self._groups[: len(levels)] + [Peers() for _ in levels[len(self._groups) :]]
         if config.outlier is None:
             self.detector = None
         elif self.detector is None:
-            self.detector = OutlierDetector(config.outlier, self.rng, self._outlier_changed, now=now)
+            self.detector = OutlierDetector(
+                config.outlier, self.rng, self._outlier_changed, now=now, decide=self._decide
+            )
         else:
             self.detector.set_policy(config.outlier, now)
         if self.detector is not None:
@@ -617,6 +639,7 @@ class Ejector:
             for health in level:
                 health.join(peers if has_peers else None)
                 self._configure(health, config, now)
+        self.recall_outliers(None, now)
 
     def _configure(self, health: Health, config: TargetConfig, now: float) -> None:
         if self.board is not None:
@@ -635,6 +658,8 @@ class Ejector:
                 stays = health.accrual is not None
             case "unreachable" | "application_down":
                 stays = self.suspends
+            case "errors":
+                stays = self.compares and (config.outlier is None or not config.outlier.has_own_limit)
             case _:
                 stays = self.compares
         if not stays:
@@ -647,6 +672,35 @@ class Ejector:
         else:
             gate.open()
         self.owner.health_changed()
+
+    def _decide(self, record: OutlierRecord, is_within_limit: bool, now: float) -> bool:  # noqa: FBT001
+        """Return whether outlier detection without a limit of its own ejects an outlier."""
+        health = self._members[record.endpoint_id]
+        if not self._has_serving(health):
+            self.recall_outliers(health, now)
+            return False
+        if not is_within_limit:
+            health.exceeded_limit(now)
+        return is_within_limit
+
+    def recall_outliers(self, failing: Health | None, now: float) -> None:
+        """End the ejections of outlier detection without a limit of its own, if at most the `failing` one serves."""
+        detector = self.detector
+        if detector is None or detector.policy.has_own_limit or not detector.stats.active:
+            return
+        if not self._has_serving(failing):
+            detector.cancel_ejections(now)
+
+    def _has_serving(self, without: Health | None) -> bool:
+        return any(health is not without and health.is_serving for health in self._members.values())
+
+    def has_room(self) -> bool:
+        """Return False if one more ejection for failed calls would exceed the limit that outlier detection sets."""
+        detector = self.detector
+        if detector is None or not detector.policy.has_own_limit:
+            return True
+        compared = len([health for health in self._members.values() if health.gate.cause in COMPARED_CAUSES])
+        return detector.policy.allows(detector.stats.active + compared + 1, len(self._members))
 
     def has_other(self, health: Health, *, if_reachable: bool = False) -> bool:
         """Return whether another endpoint is eligible and not ejected, or with `if_reachable` can be connected to."""

@@ -6,6 +6,9 @@ evaluated on the interval tick, which also ends ejections. The balancer skips ej
 There are two deviations from Envoy. A change reaches the balancer immediately, whereas Envoy merges changes for up to a
 second and keeps sending requests to an endpoint that was just ejected. An endpoint ejected for its success rate is not
 ejected again for its failure percentage in the same tick, whereas Envoy counts it twice.
+
+Envoy has no counterpart for a rule without a limit of its own. Its ejections also depend on the health of the other
+endpoints, which the detector's owner knows.
 """
 
 import math
@@ -164,15 +167,25 @@ class OutlierRecord:
         self._consecutive_5xx = self._consecutive_gateway = self._consecutive_local = 0
 
 
+def _if_within_limit(_record: OutlierRecord, is_within_limit: bool, _now: float) -> bool:  # noqa: FBT001
+    return is_within_limit
+
+
 class OutlierDetector:
     """The outlier records and ejection state of a target's endpoints.
 
     `changed` is called with a record right after its `ejected` changes, but never from `endpoints_changed`. The owner
-    calls `tick` at `next_tick_at`.
+    calls `tick` at `next_tick_at`. If the policy has no limit of its own, `decide` has the last word on each ejection.
     """
 
     def __init__(
-        self, policy: OutlierDetection, rng: random.Random, changed: Callable[[OutlierRecord], None], *, now: float
+        self,
+        policy: OutlierDetection,
+        rng: random.Random,
+        changed: Callable[[OutlierRecord], None],
+        *,
+        now: float,
+        decide: Callable[[OutlierRecord, bool, float], bool] = _if_within_limit,
     ) -> None:
         self.policy = policy
         self.split = policy.split_external_local_origin_errors
@@ -180,6 +193,7 @@ class OutlierDetector:
         self.next_tick_at = now + policy.interval_s
         self._rng = rng
         self._changed = changed
+        self._decide = decide
         self._records: dict[str, OutlierRecord] = {}
 
     def set_policy(self, policy: OutlierDetection, now: float) -> None:
@@ -215,6 +229,13 @@ class OutlierDetector:
         record = self._records.get(endpoint_id)
         if record is not None and record.ejected and self.policy.uneject_on_passing_check:
             self._uneject(record, now)
+
+    def cancel_ejections(self, now: float) -> None:
+        """End all ejections early. They do not lengthen the next ones."""
+        for record in self._records.values():
+            if record.ejected:
+                record.multiplier = max(0, record.multiplier - 1)
+                self._uneject(record, now)
 
     def tick(self, now: float) -> None:
         """End the interval: expire ejections, evaluate the statistics, and reduce the ejection multipliers."""
@@ -288,11 +309,14 @@ class OutlierDetector:
         stats.detected[kind] += 1
         if record.ejected:
             return
-        ejected_percent = 100.0 * (stats.active + 1) / len(self._records)
-        if ejected_percent > policy.max_ejection_percent and not (policy.always_eject_one_host and stats.active == 0):
+        is_within_limit = policy.allows(stats.active + 1, len(self._records))
+        if policy.has_own_limit and not is_within_limit:
             stats.overflow += 1
             return
         if not self._is_enforced(kind):
+            return
+        if not (policy.has_own_limit or self._decide(record, is_within_limit, now)):
+            stats.overflow += 1
             return
         stats.active += 1
         stats.enforced[kind] += 1

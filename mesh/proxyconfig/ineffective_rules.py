@@ -92,11 +92,11 @@ def _ineffective(
 def ejection_problem(target: TargetConfig, count: int) -> tuple[str, str] | None:
     """Return the reason and the advice if a target's outlier detection can eject none of `count` instances."""
     outlier = target.outlier
-    if outlier is None or not outlier.is_enforcing or outlier.always_eject_one_host:
+    if outlier is None or not outlier.is_enforcing:
         return None
-    if count < 2 or count * outlier.max_ejection_percent >= 100:  # a single instance has no substitute
+    if count < 2 or outlier.allows(1, count):  # a single instance has no substitute
         return None
-    reason = f"{outlier.max_ejection_percent}% of {count} instances is less than one"
+    reason = f"{outlier.limit_percent}% of {count} instances is less than one"
     return reason, f"set maxEjectionPercent to {-(-100 // count)} or more"
 
 
@@ -160,7 +160,7 @@ class PortRules:
             name = _base_name(at_port.name)
             policy = policy_at(chain.policies.get(fold(at_port.target.name), TargetPolicy()), at_port.numbers)
             self._policies[name] = {*_policy_kinds(policy, self._targets[name], at_port.target.request_timeout_s)}
-            if policy.outlier or policy.probation:
+            if policy.outlier:
                 self._with_ejection_rule.add(name)
 
     def by_name(self, listener: OutboundListener) -> Iterator[IneffectiveRules]:

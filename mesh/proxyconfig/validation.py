@@ -67,7 +67,7 @@ def _check_health(where: str, target: TargetConfig) -> None:
                 ("interval_s", outlier.interval_s, 0.001, SECONDS_MAX),
                 ("base_ejection_time_s", outlier.base_ejection_time_s, 0, SECONDS_MAX),
                 ("max_ejection_time_s", outlier.max_ejection_time_s, 0, SECONDS_MAX),
-                ("max_ejection_percent", outlier.max_ejection_percent, 0, 100),
+                ("max_ejection_percent", outlier.limit_percent, 0, 100),
                 *((name, getattr(outlier, name), 0, 100) for name in names),
             ),
         )

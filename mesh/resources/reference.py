@@ -190,7 +190,7 @@ def _struct(struct: type, descriptions: _Descriptions) -> Iterator[str]:
     assert isinstance(info, inspect.StructType)
     fields = {} if info.tag is None else {"type": f"`{info.tag}` | required"}
     for field in _public(info.fields):
-        fields[field.name] = f"{_type(field.type)} | {'required' if field.required else f'`{_default(field)}`'}"
+        fields[field.name] = f"{_type(field.type)} | {'required' if field.required else _default(field)}"
     _require_descriptions(struct.__name__, {"_about", *fields}, descriptions)
     yield from (f"### {struct.__name__}", "", descriptions["_about"], "")
     yield from ("| Field | Type | Default | Description |", "|---|---|---|---|")
@@ -200,8 +200,9 @@ def _struct(struct: type, descriptions: _Descriptions) -> Iterator[str]:
 
 def _default(field: inspect.Field) -> str:
     value = field.default if field.default_factory is msgspec.NODEFAULT else field.default_factory()
-    plain = msgspec.to_builtins(value)
-    return "{}" if isinstance(value, msgspec.Struct) else msgspec.json.encode(plain).decode()
+    if value is msgspec.NODEFAULT:  # which is how an optional field shows the default UNSET
+        return "unset"
+    return "`{}`" if isinstance(value, msgspec.Struct) else f"`{msgspec.json.encode(value).decode()}`"
 
 
 def _type(kind: inspect.Type) -> str:

@@ -3,7 +3,7 @@
 Defaults are Envoy's unless noted.
 """
 
-from typing import Literal
+from typing import Final, Literal
 
 import msgspec
 
@@ -16,6 +16,8 @@ RetryCondition = Literal[
 ]  # fmt: skip
 
 BalancerKind = Literal["round_robin", "random", "least_request", "peak_ewma", "ring_hash", "maglev"]
+
+EJECTION_PERCENT_DEFAULT: Final = 10
 
 
 class Timeouts(msgspec.Struct, frozen=True):
@@ -71,7 +73,8 @@ class RetryPolicy(msgspec.Struct, frozen=True):
 class OutlierDetection(msgspec.Struct, frozen=True):
     """Outlier detection (passive health checks): ejects failing endpoints, as Envoy does.
 
-    Times are in seconds. `enforcing_*` fields and percentages range from 0 to 100.
+    Times are in seconds. `enforcing_*` fields and percentages range from 0 to 100. Without `max_ejection_percent`, the
+    limit is EJECTION_PERCENT_DEFAULT or one endpoint, whichever is more, and the last usable endpoint is never ejected.
     """
 
     consecutive_5xx: int = 5
@@ -85,7 +88,7 @@ class OutlierDetection(msgspec.Struct, frozen=True):
     base_ejection_time_s: float = 30.0
     max_ejection_time_s: float = 300.0
     max_ejection_time_jitter_s: float = 0.0
-    max_ejection_percent: int = 10
+    max_ejection_percent: int | msgspec.UnsetType = msgspec.UNSET
     always_eject_one_host: bool = False
     success_rate_minimum_hosts: int = 5
     success_rate_request_volume: int = 100
@@ -99,6 +102,21 @@ class OutlierDetection(msgspec.Struct, frozen=True):
     enforcing_failure_percentage_local_origin: int = 0
     uneject_on_passing_check: bool = True
     error_statuses: tuple[int, ...] = ()  # statuses that count as errors; if empty, 500 and above
+
+    @property
+    def has_own_limit(self) -> bool:
+        """True if the rule specifies how many endpoints it may eject. That limit may include the last one."""
+        return self.max_ejection_percent is not msgspec.UNSET or self.always_eject_one_host
+
+    @property
+    def limit_percent(self) -> int:
+        """`max_ejection_percent`, or its default."""
+        return self.max_ejection_percent if isinstance(self.max_ejection_percent, int) else EJECTION_PERCENT_DEFAULT
+
+    def allows(self, ejected: int, total: int) -> bool:
+        """Return whether the limit allows so many of `total` endpoints to be ejected together."""
+        allows_one = self.always_eject_one_host or not self.has_own_limit
+        return 100 * ejected <= self.limit_percent * total or (ejected == 1 and allows_one)
 
     @property
     def is_enforcing(self) -> bool:
@@ -115,6 +133,10 @@ class OutlierDetection(msgspec.Struct, frozen=True):
             or self.enforcing_failure_percentage
             or (self.split_external_local_origin_errors and any(local))
         )
+
+
+# What an upstream has without a rule and without Mesh's default ejection, as in Consul.
+ENVOY_OUTLIER_DETECTION: Final = OutlierDetection(max_ejection_percent=EJECTION_PERCENT_DEFAULT)
 
 
 class Probation(msgspec.Struct, frozen=True):
@@ -174,7 +196,7 @@ class LoadBalancing(msgspec.Struct, frozen=True):
     ring_size_max: int = 8 * 1024 * 1024
     maglev_table_size: int = 65537
     slow_start: SlowStart | None = None
-    panic_threshold: float = 50.0
+    panic_threshold: float = 0.0  # Envoy: 50
     overprovisioning: float = 1.4
     locality: Literal["ignore", "prefer", "weighted"] = "ignore"
     locality_weights: tuple[tuple[str, int], ...] = ()

@@ -1,5 +1,7 @@
 """Conversion of Consul's load balancer, passive health check and rate limit settings to traffic policies."""
 
+from msgspec import UNSET
+
 from mesh.errors import ConfigError
 from mesh.filters.rate_limit import RateLimit
 from mesh.traffic.entries.defaults import InstanceRateLimit, PassiveHealthCheck, PathRateLimit
@@ -65,22 +67,21 @@ def _hash_policy(given: HashedAttribute) -> HashPolicy:
 
 
 def outlier_detection_of(given: PassiveHealthCheck) -> OutlierDetection:
-    """Convert a `PassiveHealthCheck`. Fields that are not set get Envoy's defaults."""
+    """Convert a `PassiveHealthCheck`. Fields that are not set get the defaults of `OutlierDetection`."""
     standard = OutlierDetection()
 
-    def percent(value: float | None, name: str, default: int) -> int:
-        return default if value is None else whole(value, f"{given.where}.{name}", most=100)
+    def percent(value: float, name: str) -> int:
+        return whole(value, f"{given.where}.{name}", most=100)
 
     base_s = given.checked().base_ejection_time_s or standard.base_ejection_time_s
+    enforcing, limit = given.enforcing_consecutive_5xx, given.max_ejection_percent
     return OutlierDetection(
         consecutive_5xx=given.max_failures or standard.consecutive_5xx,
-        enforcing_consecutive_5xx=percent(
-            given.enforcing_consecutive_5xx, "EnforcingConsecutive5xx", standard.enforcing_consecutive_5xx
-        ),
+        enforcing_consecutive_5xx=100 if enforcing is None else percent(enforcing, "EnforcingConsecutive5xx"),
         interval_s=given.interval_s or standard.interval_s,
         base_ejection_time_s=base_s,
         max_ejection_time_s=max(base_s, standard.max_ejection_time_s),
-        max_ejection_percent=percent(given.max_ejection_percent, "MaxEjectionPercent", standard.max_ejection_percent),
+        max_ejection_percent=UNSET if limit is None else percent(limit, "MaxEjectionPercent"),
     )
 
 

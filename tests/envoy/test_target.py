@@ -25,6 +25,7 @@ from mesh.proxy.sidecar_config import (
 )
 from mesh.traffic.credentials import Credential
 from mesh.traffic.policy import (
+    ENVOY_OUTLIER_DETECTION,
     HashPolicy,
     LoadBalancing,
     OutlierDetection,
@@ -127,7 +128,7 @@ def listeners(servers):
         RouteMatch(PathMatch("exact", "/query"), query=(NamedMatch("v", StringMatch("exact", "1", invert=True)),)),
     )
     weighted = LoadBalancing("round_robin", locality="weighted", locality_weights=(("r/b", 1),))
-    cut_off = meshed("silent", "local", spans_clusters=True, outlier=OutlierDetection(), connect_timeout_s=2.0)
+    cut_off = meshed("silent", "local", spans_clusters=True, outlier=ENVOY_OUTLIER_DETECTION, connect_timeout_s=2.0)
     fields = {
         "local": {"target": meshed("local")},
         "port": {"target": meshed("local", port_name="admin")},
@@ -136,11 +137,13 @@ def listeners(servers):
         "another identity": {"target": replace(meshed("local"), expected_spiffe_ids=(HERE.spiffe_id("db"),))},
         "no identity": {"target": replace(meshed("local"), expected_spiffe_ids=())},
         "forged": {"target": meshed("forged")},
-        "failover": {"target": meshed("dead", "west", spans_clusters=True, outlier=OutlierDetection())},
-        "remote first": {"target": meshed("west", "local", spans_clusters=True, outlier=OutlierDetection())},
+        "failover": {"target": meshed("dead", "west", spans_clusters=True, outlier=ENVOY_OUTLIER_DETECTION)},
+        "remote first": {"target": meshed("west", "local", spans_clusters=True, outlier=ENVOY_OUTLIER_DETECTION)},
         "cut off": {"target": replace(cut_off, sni="cut-off.mesh")},
         "near": {"target": plain("a", a, b, load_balancing=LoadBalancing(locality="prefer"))},
-        "weighted": {"target": plain("a", a, b, load_balancing=weighted, outlier=OutlierDetection())},
+        "weighted": {"target": plain("a", a, b, load_balancing=weighted, outlier=ENVOY_OUTLIER_DETECTION)},
+        "outliers": {"target": plain("outliers", a, b, outlier=OutlierDetection(consecutive_5xx=2))},
+        "sole outlier": {"target": plain("sole", a, outlier=OutlierDetection(consecutive_5xx=2))},
         "sticky": {"target": plain("a", a, b, load_balancing=sticky)},
         "limited": {"target": plain("a", a), "rate_limit": RateLimit(2, 1, 3600.0, 503, (("x-left", "0%"),))},
         "originated": {"target": plain("tls", tls, tls=OriginatedTls(NAME, ca=CA.bundle, client=CLIENT))},
@@ -168,7 +171,10 @@ def listeners(servers):
             at("/"),
         ),
         "until headers": {"target": plain("a", a, request_timeout_s=0.05, until_head=True)},
-        "tcp": {"target": meshed("dead", "west", spans_clusters=True, outlier=OutlierDetection()), "protocol": "tcp"},
+        "tcp": {
+            "target": meshed("dead", "west", spans_clusters=True, outlier=ENVOY_OUTLIER_DETECTION),
+            "protocol": "tcp",
+        },
         "tcp routes": {
             **routed(servers),
             "protocol": "tcp",
@@ -245,6 +251,12 @@ def world(tmp_path_factory):
 )
 def test_requests_reach_the_expected_server(world, name, server):
     assert world.reached(name) == {server}
+
+
+@pytest.mark.parametrize("name", ["outliers", "sole outlier"])
+def test_outlier_detection_without_a_percentage_leaves_one_endpoint(world, name):
+    assert {world.get(name, "/status/507")[0] for _ in range(40)} == {507}
+    wait_until(lambda: world.reached(name) in ({"a"}, {"b"}))
 
 
 @pytest.mark.parametrize("name", PROTOCOL_OVERRIDES)

@@ -233,9 +233,9 @@ def _affinity(given: Annotations) -> SessionPersistence | None:
 
 def _policy(given: Annotations) -> TargetPolicy:
     kind = given.optional("load-balance", one_of(*_BALANCERS), "")
-    balancing = LoadBalancing(_BALANCERS[kind], panic_threshold=0.0) if kind else None
+    balancing = LoadBalancing(_BALANCERS[kind]) if kind else None
     if hashed := given.optional("upstream-hash-by", _hash_policies, ()):
-        balancing = LoadBalancing("ring_hash", hash_policies=hashed, panic_threshold=0.0)
+        balancing = LoadBalancing("ring_hash", hash_policies=hashed)
     return TargetPolicy(given.optional("proxy-connect-timeout", _connect_timeout_s, 0.0), balancing)
 
 

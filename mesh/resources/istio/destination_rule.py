@@ -185,10 +185,12 @@ def _policy(policy: Table) -> TargetPolicy:
     budget, keepalive = policy.table("retryBudget"), tcp.table("tcpKeepalive")
     standard = RetryBudget()
     tcp_idle_s = tcp.duration_s("idleTimeout") if "idleTimeout" in tcp else None
+    balancer = policy.table("loadBalancer")
+    load_balancing, names_algorithm = _load_balancing(policy), "simple" in balancer or "consistentHash" in balancer
     return TargetPolicy(
         connect_timeout_s=tcp.duration_s("connectTimeout"),
-        load_balancing=_load_balancing(policy),
-        inherit_algorithm="outlierDetection" in policy and "loadBalancer" not in policy,
+        load_balancing=load_balancing,
+        inherit_algorithm=load_balancing is not None and not names_algorithm,
         outlier=_outlier(policy.table("outlierDetection")) if "outlierDetection" in policy else None,
         retry=retry_policy(policy.table("retries")) if "retries" in policy else None,
         retry_budget=RetryBudget(
@@ -272,16 +274,15 @@ def _outlier(given: Table) -> OutlierDetection:
     """Return outlier detection as Istio configures Envoy: consecutive errors eject, and success rates never do.
 
     A count of 0 turns off the checks for 5xx and gateway errors. For the other fields, 0 selects the default.
-    The deprecated `consecutiveErrors` counts only gateway errors, and the newer fields take precedence.
+    Istio ignores the deprecated `consecutiveErrors`, whatever its description says.
     """
     standard = OutlierDetection()
-    deprecated, errors = given.integer("consecutiveErrors"), given.integer("consecutive5xxErrors")
-    gateway = given.integer("consecutiveGatewayErrors") if "consecutiveGatewayErrors" in given else deprecated
+    errors, gateway = given.integer("consecutive5xxErrors"), given.integer("consecutiveGatewayErrors")
     base_s = given.duration_s("baseEjectionTime") or standard.base_ejection_time_s
     local = given.integer("consecutiveLocalOriginFailures")
     return OutlierDetection(
         consecutive_5xx=errors or standard.consecutive_5xx,
-        enforcing_consecutive_5xx=0 if (deprecated or "consecutive5xxErrors" in given) and not errors else 100,
+        enforcing_consecutive_5xx=0 if "consecutive5xxErrors" in given and not errors else 100,
         consecutive_gateway_failure=gateway or standard.consecutive_gateway_failure,
         enforcing_consecutive_gateway_failure=100 if gateway else 0,
         split_external_local_origin_errors=given.flag("splitExternalLocalOriginErrors"),

@@ -310,7 +310,10 @@ _OUTLIER_DETECTION = Fields(
     {
         "consecutive5xxErrors": WHOLE,
         "consecutiveGatewayErrors": WHOLE,
-        "consecutiveErrors": WHOLE,
+        "consecutiveErrors": WithNote(
+            WHOLE,
+            no_effect("this field has no effect, as in Istio; use consecutive5xxErrors or consecutiveGatewayErrors"),
+        ),
         "splitExternalLocalOriginErrors": FLAG,
         "consecutiveLocalOriginFailures": WHOLE,
         "interval": DURATION,

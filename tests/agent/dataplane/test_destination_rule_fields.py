@@ -417,7 +417,7 @@ ROWS = [
     row(
         "outlierDetection.consecutive5xxErrors maxEjectionPercent", outlier(consecutive5xxErrors=2), failed(count=9), 2
     ),
-    row("outlierDetection.consecutiveErrors", outlier(consecutiveErrors=1), failed(502, count=6), 1),
+    row("outlierDetection.consecutiveErrors", outlier(consecutiveErrors=1), failed(count=21), 5),
     row("outlierDetection.consecutiveGatewayErrors", outlier(consecutiveGatewayErrors=1), failed(502, count=6), 1),
     row(
         "outlierDetection.outlierDetectionHttpErrorCodes",

@@ -265,7 +265,7 @@ ROWS = (
         "Configured ejection",
         "outlier detection",
         _ejects_at_first_failure,
-        _policy(outlierDetection={"consecutive5xxErrors": 1, "maxEjectionPercent": 50}),
+        _policy(outlierDetection={"consecutive5xxErrors": 1}),
     ),
     Row(
         "Circuit breaker",

@@ -213,7 +213,7 @@ async def test_outlier_detection_that_can_eject_no_instance_is_reported(kind, co
         return manifest("DestinationRule", {"host": "api", "trafficPolicy": policy})
 
     async with running(kind, HTTP, tmp_path) as column:
-        (note,) = await column.apply([rule()])
+        (note,) = await column.apply([rule(maxEjectionPercent=10)])
         assert not await BY_TITLE["Configured ejection"].probe(column)
         reason = f"10% of {count} instances is less than one"
         assert f"{reason}; set maxEjectionPercent to {100 // count} or more" in note
@@ -221,8 +221,9 @@ async def test_outlier_detection_that_can_eject_no_instance_is_reported(kind, co
         assert await findings(column) == [
             ("no-ejection", f"outlier detection cannot eject any instance of api: {reason}")
         ]
-        assert await column.apply([rule(maxEjectionPercent=50)]) == []
-        assert await findings(column) == []
+        for enough in (rule(maxEjectionPercent=50), rule()):
+            assert await column.apply([enough]) == []
+            assert await findings(column) == []
 
 
 async def test_the_ejection_limit_of_a_dialed_call_counts_only_the_instances_peers(tmp_path, autojump_clock):

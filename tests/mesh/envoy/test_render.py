@@ -1,5 +1,6 @@
 """The names, the sharing and the overrides of the resources for Envoy. `tests/envoy` tries them with traffic."""
 
+import itertools
 import json
 import random
 import time
@@ -29,7 +30,7 @@ from mesh.proxy.sidecar_config import (
     TrustBundle,
 )
 from mesh.proxyconfig.mesh_gateway import HOP_FAILURE_ACCRUAL
-from mesh.traffic.policy import HashPolicy, LoadBalancing, OutlierDetection, Probation
+from mesh.traffic.policy import ENVOY_OUTLIER_DETECTION, HashPolicy, LoadBalancing, OutlierDetection, Probation
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from tests.support.agents.workers import Authority
 
@@ -150,8 +151,8 @@ def test_a_cluster_that_shares_the_trust_domain_is_trusted_only_as_a_server_of_i
 
 
 def test_default_outlier_detection_gives_way_to_failover_and_failure_accrual():
-    remote = target("api", spans_clusters=True, outlier=OutlierDetection())
-    hop = target("hop", probation=HOP_FAILURE_ACCRUAL, outlier=OutlierDetection())
+    remote = target("api", spans_clusters=True, outlier=ENVOY_OUTLIER_DETECTION)
+    hop = target("hop", probation=HOP_FAILURE_ACCRUAL, outlier=ENVOY_OUTLIER_DETECTION)
     resources = render(sidecar(remote, hop), Options())
     assert resources.clusters[name_of("api")]["outlier_detection"]["consecutive_local_origin_failure"] == 1
     assert resources.clusters[name_of("hop")]["outlier_detection"]["consecutive_5xx"] == HOP_FAILURE_ACCRUAL.failures
@@ -185,6 +186,40 @@ def test_the_default_ejection_cannot_take_the_last_healthy_endpoint():
     api = target("api", avoids_unhealthy=True, endpoints=endpoints, load_balancing=LoadBalancing(panic_threshold=0.0))
     (group,) = render(sidecar(api), Options()).endpoints[name_of("api")]["endpoints"]
     assert [one["health_status"] for one in group["lb_endpoints"]] == ["HEALTHY"]
+
+
+def partly_healthy(healthy, failing, **fields):
+    ranks = ["healthy"] * healthy + ["failing"] * failing
+    endpoints = tuple(EndpointConfig(str(at), f"10.0.0.{at}", 21000, rank=rank) for at, rank in enumerate(ranks))
+    return sidecar(target("api", endpoints=endpoints, **fields))
+
+
+@pytest.mark.parametrize("locality", ["ignore", "prefer"])
+@pytest.mark.parametrize(
+    ("outlier", "avoids_unhealthy"), [(None, True), (OutlierDetection(), True), (OutlierDetection(), False)]
+)
+def test_without_a_percentage_envoy_can_eject_an_endpoint_but_never_the_last(outlier, avoids_unhealthy, locality):
+    fields = {
+        "outlier": outlier,
+        "avoids_unhealthy": avoids_unhealthy,
+        "load_balancing": LoadBalancing(locality=locality),
+    }
+    former = None
+    for healthy, failing in itertools.product((1, 2, 3, 20), (0, 1, 3, 30)):
+        config = partly_healthy(healthy, failing, **fields)
+        former = render(config, Options(), former)
+        assert former == render(config, Options())
+        rule = former.clusters[name_of("api")]["outlier_detection"]
+        listed = sum(len(group["lb_endpoints"]) for group in former.endpoints[name_of("api")]["endpoints"])
+        ejected_max = max(listed * rule["max_ejection_percent"] // 100, rule["always_eject_one_host"])
+        assert min(1, healthy - 1) <= ejected_max < healthy
+
+
+@pytest.mark.parametrize("percent", [0, 10, 100])
+def test_envoy_gets_an_explicit_ejection_percentage_unchanged(percent):
+    config = partly_healthy(2, 1, avoids_unhealthy=True, outlier=OutlierDetection(max_ejection_percent=percent))
+    rule = render(config, Options()).clusters[name_of("api")]["outlier_detection"]
+    assert (rule["max_ejection_percent"], rule["always_eject_one_host"]) == (percent, False)
 
 
 def test_panic_mode_does_not_know_the_endpoints_that_are_out_of_service():

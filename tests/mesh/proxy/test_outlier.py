@@ -177,7 +177,7 @@ def test_with_split_errors_a_connection_resets_only_local_failures():
 
 def test_neither_of_two_hosts_is_ejected_at_ten_percent():
     """Measured on Envoy: 2 hosts, one always failing, 50 failures: 0 ejected, 10 overflows."""
-    bench = Bench(hosts=2)
+    bench = Bench(hosts=2, max_ejection_percent=10)
     bench.respond(*[500] * 50)
     assert bench.ejected() == []
     assert (bench.stats.detected["consecutive_5xx"], bench.stats.overflow) == (10, 10)
@@ -194,6 +194,25 @@ def test_the_maximum_ejection_percentage_includes_the_next_host(hosts, percent, 
         bench.respond(*[500] * 5, host=host)
     assert bench.stats.active == len(bench.ejected()) == ejected
     assert bench.stats.overflow == hosts - ejected
+
+
+@pytest.mark.parametrize(("hosts", "ejected"), [(2, 1), (9, 1), (19, 1), (20, 2)])
+def test_without_a_percentage_the_limit_is_a_tenth_or_one_host(hosts, ejected):
+    bench = Bench(hosts=hosts)
+    for host in range(hosts):
+        bench.respond(*[500] * 5, host=host)
+    assert (len(bench.ejected()), bench.stats.overflow) == (ejected, hosts - ejected)
+
+
+def test_a_cancelled_ejection_does_not_lengthen_the_next_one():
+    bench = Bench(hosts=2)
+    for _ in range(5):
+        bench.respond(*[500] * 5)
+        bench.detector.cancel_ejections(bench.now)
+    bench.respond(*[500] * 5)
+    assert bench.ejected() == ["0"]
+    bench.tick(3)
+    assert bench.ejected() == []
 
 
 def test_one_host_can_always_be_ejected_if_so_configured():

@@ -204,7 +204,7 @@ def test_least_request_is_the_default_unless_a_resolver_overrides_it(balancer, k
 @pytest.mark.parametrize(
     ("config", "defaults", "expected"),
     [
-        ({}, {}, OutlierDetection()),
+        ({}, {}, OutlierDetection(max_ejection_percent=10)),
         ({}, {"MaxFailures": 3, "MaxEjectionPercent": 0}, OutlierDetection(consecutive_5xx=3, max_ejection_percent=0)),
         ({"passive_health_check": {"max_failures": 4, "interval": "2s"}}, {"MaxFailures": 3},
          OutlierDetection(consecutive_5xx=4, interval_s=2.0)),

@@ -60,15 +60,15 @@ def test_below_the_panic_threshold_all_endpoints_are_used(kind):
     endpoints = backends(5)
     for endpoint in endpoints[:3]:
         endpoint.usable = False
-    assert set(_chosen(_balancer(endpoints, kind=kind))) == {*endpoints}
+    assert set(_chosen(_balancer(endpoints, kind=kind, panic_threshold=50.0))) == {*endpoints}
     assert set(_chosen(_balancer(endpoints, kind=kind, panic_threshold=40.0))) == {*endpoints[3:]}
 
 
 @every_kind
 def test_without_panic_mode_and_healthy_endpoints_none_is_chosen(kind):
     endpoints = [backend(number, usable=False) for number in range(3)]
-    assert _balancer(endpoints, kind=kind, panic_threshold=0.0).choose(0.0, 1) is None
-    assert _balancer(endpoints, kind=kind).choose(0.0, 1) is not None
+    assert _balancer(endpoints, kind=kind).choose(0.0, 1) is None
+    assert _balancer(endpoints, kind=kind, panic_threshold=50.0).choose(0.0, 1) is not None
 
 
 # ---- priorities and nearness
@@ -276,7 +276,7 @@ def test_panic_mode_matches_envoys(rows, seed):
         share = 100 * sum(endpoint.usable for endpoint in members) / len(members)
         healths.append(min(100, int(1.4 * share + 1e-9)))
         threshold_passed[level] = share >= 50
-    balancer = make_balancer(endpoints, LoadBalancing(kind="random"), random.Random(seed), now=0.0)
+    balancer = make_balancer(endpoints, LoadBalancing("random", panic_threshold=50.0), random.Random(seed), now=0.0)
     for _ in range(50):
         chosen = balancer.choose(0.0)
         if not chosen.usable:

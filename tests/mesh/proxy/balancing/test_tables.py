@@ -136,7 +136,7 @@ def test_a_new_table_is_built_immediately_when_the_old_one_has_no_endpoint(kind)
 
 def test_very_unequal_weights_keep_the_ring_bounded():
     light, heavy = backend(0), backend(1, weight=10_000_000)
-    balancer = _balancer((light, heavy, backend(2, weight=10_000_000)), kind="ring_hash")
+    balancer = _balancer((light, heavy, backend(2, weight=10_000_000)), kind="ring_hash", panic_threshold=50.0)
     assert set(_places(balancer)) == {"e1", "e2"}
     for endpoint in balancer.endpoints[1:]:
         endpoint.usable = False
