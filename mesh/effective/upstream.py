@@ -7,7 +7,8 @@ service-defaults. The target's policy is from `mesh.traffic.effective`.
 |---|---|
 | protocol | the caller; the port or the service. For a port other than the default, only a registration can set it |
 | connect timeout | the caller; service-resolver; the target's policy |
-| each limit, outlier detection | the target's policy; the caller; Envoy's default |
+| each limit | the target's policy; the caller |
+| outlier detection | the target's policy; the caller; Envoy's default |
 | mesh gateway mode | the upstream; `Overrides`; the proxy; `Defaults`; the caller's service-defaults; the chain |
 | load balancing | the target's policy; service-resolver; round robin |
 

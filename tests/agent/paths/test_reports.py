@@ -226,6 +226,13 @@ async def test_outlier_detection_that_can_eject_no_instance_is_reported(kind, co
             assert await findings(column) == []
 
 
+async def test_consecutive_errors_gets_a_note_that_names_the_newer_fields(tmp_path, autojump_clock):
+    policy = {"outlierDetection": {"consecutiveErrors": 5}}
+    async with running(Name, HTTP, tmp_path) as column:
+        (note,) = await column.apply([manifest("DestinationRule", {"host": "api", "trafficPolicy": policy})])
+        assert "no effect, as in Istio; use consecutive5xxErrors or consecutiveGatewayErrors" in note
+
+
 async def test_the_ejection_limit_of_a_dialed_call_counts_only_the_instances_peers(tmp_path, autojump_clock):
     policy = {"outlierDetection": {"consecutive5xxErrors": 1, "maxEjectionPercent": 25}}
     async with running(ShortName, HTTP, tmp_path) as column:
