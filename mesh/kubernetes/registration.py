@@ -7,9 +7,9 @@ import msgspec
 
 from mesh.kubernetes.catalog import instance_labels
 from mesh.kubernetes.enrollment.accounts import listing_services
-from mesh.kubernetes.readiness import readiness_check_id
 from mesh.kubernetes.workload import INBOUND_PORT, OUTBOUND_PORT, Enrollment, Workload, WorkloadGateway, WorkloadService
 from mesh.model.catalog import DECLARED_TAGS, EDGE_KINDS, INBOUND_REDIRECT_PORT, INDIRECT_PORTS
+from mesh.model.kubernetes_services import readiness_check_id
 from mesh.model.ports import PORTS_MAX
 from mesh.model.wan_addresses import WAN
 from mesh.model.workload_ports import WORKLOAD_PORTS, WorkloadPorts

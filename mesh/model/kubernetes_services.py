@@ -1,7 +1,9 @@
 """The marks by which the catalog and the config entries describe the Services of Kubernetes."""
 
 from collections.abc import Mapping, Sequence
-from typing import Final
+from typing import Final, Literal
+
+import msgspec
 
 from mesh.model.catalog import Service
 from mesh.model.config_entry import ConfigEntry
@@ -15,6 +17,19 @@ CLIENT_IP, LOCAL, SAME_NODE, SAME_ZONE = "ClientIP", "Local", "PreferSameNode", 
 POD_KEY: Final = "pod-name"
 STATEFUL_POD_LABEL: Final = "statefulset.kubernetes.io/pod-name"
 VERSION_LABELS: Final[tuple[str, ...]] = ("version", "app.kubernetes.io/version", "service.istio.io/canonical-revision")
+
+
+class Readiness(msgspec.Struct, frozen=True, kw_only=True, rename="pascal", forbid_unknown_fields=True):
+    """The result of an instance's readiness check, which the pod's own program reports to its agent."""
+
+    is_ready: bool = False
+    output: str = ""
+    cause: Literal["", "not_ready", "terminating"] = ""
+
+
+def readiness_check_id(service_id: str) -> str:
+    """Return the ID of the TTL check that has an instance's readiness."""
+    return f"kubernetes:{service_id}"
 
 
 def instance_version(meta: Mapping[str, str], tags: Sequence[str] = ()) -> str:

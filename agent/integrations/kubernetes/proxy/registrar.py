@@ -17,9 +17,9 @@ from agent.system.error_isolation import isolate_request
 from agent.system.ticks import tick_after
 from mesh.errors import MeshError
 from mesh.kubernetes.cni.messages import Admitted
-from mesh.kubernetes.readiness import Readiness
 from mesh.kubernetes.registration import Instance
 from mesh.model.cause_sentences import SENTENCES
+from mesh.model.kubernetes_services import Readiness
 
 _LOG = logging.getLogger("mesh.kubernetes")
 

@@ -51,11 +51,10 @@ from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.host_tokens import is_host
 from mesh.errors import InvalidRequest, NotFound
 from mesh.health import AggregatedStatus, aggregate
-from mesh.kubernetes.readiness import Readiness, readiness_check_id
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.check import Check, CheckStatus
 from mesh.model.host_workloads import is_unlisted
-from mesh.model.kubernetes_services import is_from_kubernetes
+from mesh.model.kubernetes_services import Readiness, is_from_kubernetes, readiness_check_id
 from mesh.model.owners import socket_namespace
 from mesh.model.remotes import SIDECAR_SUFFIX
 
