@@ -47,6 +47,7 @@ from agent.host.sidecars import HostInputs, Problem, SidecarManager
 from agent.host.sidecars.boot_gate import BootGate
 from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.external_proxies import ExternalProxies
+from agent.host.sidecars.instance_health import InstanceHealth
 from agent.host.sidecars.isolation import Isolation
 from agent.host.sidecars.local_instances import LocalInstances
 from agent.host.sidecars.observed_meta import ObservedMeta
@@ -388,6 +389,7 @@ class Host:
             local=self._local,
             records=self.records,
             boot_gate=self._boot_gate,
+            health=InstanceHealth(self.state, self.checks.confinement, self.owners, self.observed),
         )
         self.state.subscribe(plane.refresh)
         sidecars.subscribe_defaults(plane.refresh)

@@ -167,6 +167,8 @@ def with_rules(former: SidecarConfig, wanted: SidecarConfig) -> SidecarConfig:
     """Return `former` with the authorization rules of `wanted`, so that an error elsewhere never delays a deny."""
     if former.revoked != wanted.revoked:
         former = replace(former, revoked=wanted.revoked)
+    if former.own_health != wanted.own_health:
+        former = replace(former, own_health=wanted.own_health)
     before, now = former.inbound, wanted.inbound
     if before is None or now is None:
         return former

@@ -63,7 +63,7 @@ def local_aliases(
     for key, (definition, others) in aliases.items():
         row, critical = rows[key], [rows[other] for other in others if rows[other].status == "critical"]
         is_own = state.is_application_of(definition.service_id, definition.alias_service)
-        cause = _cause(definition.alias_service, critical, state) if is_own else ""
+        cause = application_cause(definition.alias_service, critical, state) if is_own else ""
         output = row.output if cause in EXCUSED_CAUSES else row.output.removesuffix(LAST_RESORT)
         yield definition, AliasResult(row.status, output, cause, _is_repeatable(definition, state))
 
@@ -91,7 +91,7 @@ def _is_repeatable(alias: CheckDefinition, state: LocalState) -> bool:
     return True
 
 
-def _cause(service_id: str, critical: list[Check], state: LocalState) -> CheckCause:
+def application_cause(service_id: str, critical: list[Check], state: LocalState) -> CheckCause:
     """Return the cause of a sidecar's alias, from the critical checks of its application and its node."""
     causes = {check.check_id: cause_of(check) for check in critical}
     if "maintenance" in causes.values():

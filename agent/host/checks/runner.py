@@ -13,35 +13,32 @@ import trio
 from agent.cluster.state.backend import Backend
 from agent.common.definitions import SIDECAR_SUFFIX
 from agent.host.checks.aliases import RemoteAlias, is_local, is_port_check, local_aliases
+from agent.host.checks.confinement import Confinement
 from agent.host.checks.exposed import ExposedChecks
 from agent.host.checks.namespace_sockets import NOT_SENT, NamespaceSockets
 from agent.host.services.entries import truncate_output
 from agent.host.services.local_state import LocalState, unknown_check
-from agent.system.checks.connections import Guard, IpNetwork
+from agent.system.checks.connections import IpNetwork
 from agent.system.checks.result import CheckResult
-from agent.system.checks.runs import CheckRuns
+from agent.system.checks.runs import NEW_RUNS_PER_S, RUNS_MAX, STARTS_MAX, CheckRuns
 from agent.system.error_isolation import isolate
-from agent.system.net.addresses import LOOPBACK, Address
+from agent.system.net.addresses import LOOPBACK
 from agent.system.net.listening import has_listener
 from agent.system.netns.client import BrokerClient
 from agent.system.polling import poll_until
 from agent.system.runtime import Runtime
 from agent.system.ticks import tick_after
-from mesh.acl.ports import in_network_namespace, port_use
 from mesh.errors import MeshError, NotFound, Refused, StorageFailed
 from mesh.health import AliasResult, Thresholds
 from mesh.model.check import DEFAULT_CHECK_SUFFIX, CheckCause, CheckDefinition, CheckStatus
 from mesh.names import fold
 from mesh.proxyconfig.inputs import ExposedCheck
 
-RUNS_MAX = 128  # concurrent runs; limits the file descriptors that hanging targets can hold
-STARTS_MAX = 8  # runs started per event loop iteration, so that API requests are not delayed
 # Consul starts a check at a random point in its interval. Here the first run comes within this time, so that a new
 # service is not critical for a whole interval. Until it passes, the check repeats at this pace for one interval,
 # because many services register before they listen. The next run is randomized to spread the load.
 FIRST_RUN_S_MAX = 1.0
 RESTART_S = 60.0  # the check of a port that has closed repeats at the same pace for this long
-NEW_RUNS_PER_S = 200  # total rate for new checks; with thousands, each waits longer, up to its interval
 TICKED_S_MIN = 5.0  # such a pause ends on a tick, up to a second early; shorter ones keep their length and their spread
 SERVICES_AT_ONCE = 128  # services processed per batch: about 10 ms of work
 _COMMANDS = frozenset(("script", "docker", "os_service"))  # too costly for rapid initial retries
@@ -102,8 +99,7 @@ class CheckRunner:
         self._runs = CheckRuns()
         self._confined = CheckRuns(forbidden_networks)  # for checks registered through the API
         self._exposed = ExposedChecks(expose_host, expose_ports, state.tenants.is_used)
-        self._expose_host = expose_host
-        self._acls_enforced = acls_enforced
+        self.confinement = Confinement(state, self._exposed, expose_host, forbidden_networks, acls_enforced)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> NoReturn:
         """Run the checks until cancelled."""
@@ -212,6 +208,7 @@ class CheckRunner:
 
     def _end(self, key: str, job: _Job) -> None:
         job.scope.cancel()
+        self.confinement.forget(key)
         self._new.discard(job)
         del self._jobs[key]
         for table, service in self._tables_of(job.definition):
@@ -346,7 +343,7 @@ class CheckRunner:
         result = await (self._runs if self._state.is_operators(definition) else self._confined).run(
             self._exposed.rerouted(definition),
             output_bytes_max=self._state.output_bytes_max(definition),
-            guard=self._guard(definition, namespace),
+            guard=self.confinement.guard(definition),
             new_socket=sockets.open if namespace else None,
         )
         return None if sockets.has_broker_failed else result
@@ -361,27 +358,6 @@ class CheckRunner:
             return False
         is_default = definition.tcp == f"{LOOPBACK}:{service.port}" and self._state.is_operators(definition)
         return is_default and has_listener(LOOPBACK, service.port)
-
-    def _guard(self, definition: CheckDefinition, namespace: str) -> Guard | None:
-        """Return a `Guard` that stops a service's HTTP or gRPC check from connecting to other services' ports.
-
-        Returns None for node checks and other check types. The guard is consulted before each connection, so it also
-        covers host names and redirects.
-        """
-        tenants, tenant = self._state.tenants, self._state.tenant_of(definition.check_id)
-        if tenant is None or definition.type not in ("http", "grpc"):
-            return None
-        is_limited = not tenant.grant.writes_all and self._acls_enforced()
-
-        def objection(address: Address) -> str:
-            use = in_network_namespace(namespace, port_use("check", *address, tenants.is_local))
-            if is_limited and tenants.check_objection(tenant.key, use):
-                return f"port {address[1]} belongs to another service, which the check's token may not write"
-            return ""
-
-        exposed = self._exposed.port(definition.check_id)
-        exempt = (self._expose_host, exposed) if exposed else None
-        return Guard(lambda port: is_limited and tenants.is_used(port), objection, exempt)
 
     def _first_run_s(self, definition: CheckDefinition) -> float:
         return min(definition.interval_s, max(FIRST_RUN_S_MAX, len(self._new) / NEW_RUNS_PER_S))

@@ -36,6 +36,7 @@ from agent.host.sidecars.divided import DividedPlane
 from agent.host.sidecars.external_proxies import ExternalProxies
 from agent.host.sidecars.failures import READING, RENDERING, SidecarFailures
 from agent.host.sidecars.inputs import ClusterInputs
+from agent.host.sidecars.instance_health import READING_HEALTH, InstanceHealth
 from agent.host.sidecars.isolation import MODE_CHECK_S, Isolation
 from agent.host.sidecars.local_instances import LocalInstances
 from agent.host.sidecars.local_sources import with_changed_sources
@@ -136,6 +137,7 @@ class SidecarManager:
         local: LocalInstances | None = None,
         records: ServiceRecords,
         boot_gate: BootGate,
+        health: InstanceHealth,
     ) -> None:
         """Create the manager.
 
@@ -145,6 +147,7 @@ class SidecarManager:
         sidecars in a large mesh load only the services that they use. With `scoped`, only the config entries that
         sidecars need are watched. `credentials` provides the certificates for TLS origination. `external` has the
         state of the sidecars that Envoy runs. `wait_for_callers` returns when other proxies know of a deregistration.
+        `health` has the health of the sidecars' own instances.
         """
         rng = runtime.random_source("sidecars")
         self._services = services
@@ -160,6 +163,7 @@ class SidecarManager:
         self.addresses = StoredAddresses(addresses_file)
         self._external = external
         self._boot_gate = boot_gate
+        self._health = health
         self._isolation = isolation
         self._stored = stored
         self._records = records
@@ -203,6 +207,7 @@ class SidecarManager:
         """Keep the data plane's configuration up to date, until cancelled."""
         unsubscribes = [
             self._services.subscribe(self._services_changed),
+            self._health.changes.add(self._services_changed),
             self._leaves.subscribe(lambda service, _leaf: self._mark_changed(self._certificates.sidecars_of(service))),
             self._leaves.subscribe_roots(lambda _roots: self._mark_changed(self._sidecars)),
             self._data_plane.subscribe(self._worker_changed),
@@ -390,7 +395,7 @@ class SidecarManager:
         yield from rendered.warnings
         yield from () if self._credentials is None else self._credentials.problems(proxy_id)
         yield from filter(None, map(self._key_sets.problem, rendered.key_sources))
-        rejection = self._delivery.refusal(proxy_id, rendered.config)
+        rejection = self._delivery.refusal(proxy_id, self._wanted.configs.get(proxy_id))
         if rejection:
             former = "" if accepted is None else " and keeps the previous one"
             yield restate(f"a worker rejected the sidecar's configuration{former}: {rejection}", rejection)
@@ -566,6 +571,11 @@ class SidecarManager:
             self._usage_changed(former_neighbours)
         self._unrendered |= self._isolation.take_outdated()
         self._expose()
+        for proxy_id in self._health.take_outdated():
+            with self._failures.attempt(proxy_id, READING_HEALTH):
+                if self._health.refresh(proxy_id):
+                    self._unrendered.add(proxy_id)
+            await turn.share()
         self._cluster.follow_entries(wanted=bool(self._sidecars or self._records.by_name or self._records.deregistered))
         self._certificates.settle()
         self._dirty.set()
@@ -632,6 +642,7 @@ class SidecarManager:
             self._sidecars[proxy_id] = sidecar
         self._link(proxy_id, sidecar)
         self._cluster.follow(proxy_id, queries)
+        self._health.add(proxy_id)
         self._unrendered.add(proxy_id)
 
     def _link(self, proxy_id: str, sidecar: Sidecar) -> None:
@@ -666,6 +677,7 @@ class SidecarManager:
             self._cluster.follow(proxy_id, ())
             self._wanted.put(proxy_id, None)
             self._isolation.forget(proxy_id)
+            self._health.forget(proxy_id)
             self._failures.forget(proxy_id)
         self._renderer.forget(gone)
         self._delivery.forget(gone)
@@ -683,6 +695,7 @@ class SidecarManager:
             checks = exposed.get(proxy_id, ())
             if sidecar.exposed != checks:
                 self._sidecars[proxy_id] = dataclasses.replace(sidecar, exposed=checks)
+                self._health.add(proxy_id)
                 self._unrendered.add(proxy_id)
 
     # -- delivery
@@ -778,6 +791,8 @@ class SidecarManager:
             return False  # the latest entries may require more queries
         if self._usage is not None and not self._usage.is_complete:
             return False  # services that are in use would be released
+        if self._health.awaits_checks():
+            return False  # a new worker would have to guess their results
         if self._stored.is_in_use and not (self._cluster.is_loading or self._leaves.is_loading):
             # A sidecar that is revoked, or was registered during the outage, lacks inputs but has nothing to lose.
             return not any(self.awaits_servers(proxy_id) and self.was_served(proxy_id) for proxy_id in self._sidecars)
@@ -809,6 +824,8 @@ class SidecarManager:
             config = self._renderer.render(sidecar, leaf, self._leaves.roots, accepted) or accepted
         if config is not None and config.hold != (hold := self._holds.get(config.workload_slot)):
             config = replace(config, hold=hold)
+        if config is not None:
+            config = self._health.added_to(config)
         return None if config is None else self._isolation.confine(sidecar, config)
 
     def _awaits_retry(self) -> bool:
