@@ -58,6 +58,7 @@ nav:
           - how-to/health-checks.md
           - how-to/dns.md
           - how-to/protocols.md
+          - how-to/primary-and-replicas.md
           - how-to/zero-downtime-deployments.md
       - Publishing:
           - how-to/ingress.md

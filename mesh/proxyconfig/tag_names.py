@@ -28,11 +28,11 @@ def inputs_for_tag(known: UpstreamInputs, chain: Chain, tag: str, datacenter: st
         label: tuple(row for row in rows if row.service.kind != TERMINATING_KIND)
         for label, rows in known.instances.items()
     }
-    narrowed = chain_for_tag(chain, tag, instances, datacenter)
+    narrowed = _chain_for_tag(chain, tag, instances, datacenter)
     return UpstreamInputs(narrowed, instances, known.registered), narrowed
 
 
-def chain_for_tag(chain: Chain, tag: str, instances: _Rows, datacenter: str) -> Chain:
+def _chain_for_tag(chain: Chain, tag: str, instances: _Rows, datacenter: str) -> Chain:
     """Return the chain whose targets have only the instances with a tag, which is in lower case."""
 
     def narrowed(target: ChainTarget) -> ChainTarget:

@@ -97,6 +97,9 @@ class Agent:
         others = (key for key, other in self.entries.items() if own and other.entry.service == own.entry.service)
         return any(key != workload_id and not self.failing_checks(key) for key in others)
 
+    def may_lose_role(self, workload_id):
+        return False
+
     def sidecars_of(self, service_id):
         linked = (other for other in self.entries.values() if other.entry.meta.get(LISTED_AS_KEY) == service_id)
         return [registered.sidecar for registered in linked] + self.own_sidecars.get(service_id, [])

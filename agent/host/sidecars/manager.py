@@ -77,7 +77,7 @@ from mesh.model.workload_identity import declared_identity
 from mesh.proxy.resources import bound_keys, collisions, without_listeners
 from mesh.proxy.sidecar_config import HoldConfig, ListenerKey, SidecarConfig
 from mesh.proxy.sync_status import SyncState
-from mesh.proxyconfig.alternatives import has_alternative
+from mesh.proxyconfig.alternatives import has_alternative, may_lose_role
 from mesh.proxyconfig.endpoints import LOOPBACK, has_envoy, ip_address
 from mesh.proxyconfig.inputs import HostInputs
 from mesh.proxyconfig.subsets import subsets_of
@@ -423,6 +423,12 @@ class SidecarManager:
         sidecar, cluster, host = self._sidecars.get(proxy_id), self._cluster, self._host
         chain = sidecar and cluster.chains.of(sidecar.proxy.destination_service_name, sidecar.namespace)
         return bool(chain and has_alternative(f"{host.node}/{proxy_id}", chain, cluster.instances, host.datacenter))
+
+    def may_lose_role(self, proxy_id: str) -> bool:
+        """Return whether a workload has a role that another instance can take over."""
+        sidecar = self._sidecars.get(proxy_id)
+        rows = self._cluster.instances(sidecar.proxy.destination_service_name) if sidecar else ()
+        return may_lose_role(f"{self._host.node}/{proxy_id}", rows)
 
     def set_hold(self, port: int, hold: HoldConfig | None) -> None:
         """Have the workload's sidecar at a port hold new calls, or with None release them."""

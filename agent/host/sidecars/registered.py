@@ -383,7 +383,8 @@ def _with_names(sidecar: Sidecar, rows: Sequence[VirtualIp], cluster: ClusterInp
         )
         services = {row.service for row in _located(allowed, cluster)[0]}
         lasting = host_names((row for row in rows if row.service in services), {fold(source)} - named)
-        sidecar = replace(sidecar, learning_names=tuple(name for name in names if name not in lasting))
+        learning = (name for name in names if name not in lasting and not name.endswith(".consul"))
+        sidecar = replace(sidecar, learning_names=tuple(learning))  # these yield to DNS, where a tag's name is the same
         names |= lasting  # a learning service must not take a short name, or make it ambiguous
     if learning_until_s(cluster.chains.config.entries, source, sidecar.service.meta):
         return replace(sidecar, host_names=names)  # a unit gets its hosts file, as for an intention that names it

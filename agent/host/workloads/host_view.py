@@ -81,6 +81,9 @@ class AgentView:
             return False
         return self.sidecars.has_alternative(workload_id + SIDECAR_SUFFIX)
 
+    def may_lose_role(self, workload_id: str) -> bool:
+        return self.sidecars.may_lose_role(workload_id + SIDECAR_SUFFIX)
+
     def has_only_neighbours(self, workload_id: str) -> bool:
         return (config := self.config(workload_id)) is not None and admits_only_neighbours(config)
 

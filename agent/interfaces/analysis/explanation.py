@@ -12,6 +12,7 @@ from agent.cluster.state.chain_check import offload, proposed_entries, stored_en
 from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.analysis.admission import Admission
 from agent.interfaces.analysis.arrivals import UNKNOWN_STATUS, Arrival, Arrivals, Intentions, strictest_decision
+from agent.interfaces.analysis.called_tag import service_and_tag
 from agent.interfaces.analysis.caller import Caller, find_caller
 from agent.interfaces.analysis.checks.external_rules import bypass_problems
 from agent.interfaces.analysis.external_calls import Calls, calls_to, direct_admission, host_admission
@@ -78,6 +79,7 @@ from mesh.proxyconfig.neighbours import (
 from mesh.proxyconfig.off_mesh import for_caller, other_spellings, registered_services
 from mesh.proxyconfig.peer_groups import RoutedRequest
 from mesh.proxyconfig.proxy_defaults import with_defaults
+from mesh.proxyconfig.tag_names import inputs_for_tag
 from mesh.proxyconfig.undeclared_ports import chain_at
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender, are_unmeshed
 from mesh.resources.key_sources import key_sources
@@ -219,7 +221,8 @@ async def explain(
     new = proposed_entries(proposed, applied)
     located, intentions = Located(backend), Intentions(backend, new.values())
     caller = await find_caller(asked.caller, located)
-    label = await _called_label(asked.service, caller, located, applied, datacenter)
+    name, tag = await service_and_tag(backend, asked.service)
+    label = await _called_label(name, caller, located, applied, datacenter)
     remote = RemoteCalls(backend, located, datacenter)
     await remote.begin(label)
     config, chain = await _compile(label, applied | new, caller, located, remote.inputs, datacenter)
@@ -234,6 +237,8 @@ async def explain(
     await located.read_registered(registered_services(for_caller(chain, caller.labels)))
     rows = located.instances.get(label, ()) if is_local(label) else ()
     inputs = UpstreamInputs(chain, followed, located.registered, rows)
+    if tag:
+        inputs, chain = inputs_for_tag(inputs, chain, tag, datacenter)
     called = CalledPort(label, asked.port, caller.instances, inputs, here)
     listeners = tuple(dict.fromkeys(_listeners(label, caller.instances, config, called)))
     if not _is_known(label, chain, located) and (host := _external_host(label, called, here)) is not None:
@@ -268,6 +273,7 @@ async def explain(
     may_close = admission.status == 403 and not called.neighbours and not is_http
     effects = partial(_path_effects, asked, caller, called, inputs, config, choice, datacenter, is_http=is_http)
     moves, ineffective = await offload({}, effects, rows=len(rows))
+    remarks = (f"only instances with the tag {tag}",) if tag else moves
     return Explanation(
         called.protocol if is_http or is_routed else arrival.protocol or called.protocol,
         listeners,
@@ -275,7 +281,7 @@ async def explain(
         choice.skipped,
         choice.rule,
         choice.action,
-        (*choice.extras, *_chosen_by_caller(called, choice), *moves),
+        (*choice.extras, *_chosen_by_caller(called, choice), *remarks),
         destinations,
         admission.with_remark(caller.remark) if caller.remark else admission,
         called.port,

@@ -68,7 +68,7 @@ class Holds:
         may_hold = spec.meta.get(HOLD_KEY) != "false" and (settings.hold_requests_ms or settings.hold_connections_ms)
         if instance.hold:
             instance.hold.restart.receive_signal(now)
-        elif is_serving and may_hold:
+        elif is_serving and may_hold and not self._host.may_lose_role(workload_id):
             text = f"holding new calls to {spec.service}, because its last instance {workload_id} is stopping"
             self._emit(Log(text=text))
             self._instances.begin_hold(instance, process, settings, now)

@@ -60,6 +60,9 @@ class HostView(Protocol):
     def has_alternative(self, workload_id: str) -> bool:
         """Return whether a workload's callers can use another instance."""
 
+    def may_lose_role(self, workload_id: str) -> bool:
+        """Return whether another instance may be the primary by the time of a workload's next run."""
+
     def sidecars_of(self, service_id: str) -> Sequence[Service]:
         """Return the sidecars that name a registration as their destination. A unit's names its linked one."""
 
