@@ -230,7 +230,6 @@ class TargetConfig(msgspec.Struct, frozen=True):
     throttles_retries: bool = False  # nobody has set a retry budget
     inbound_requests_max: int = 0  # the `requests_max` of an application's listener
     movable: Movable | None = None  # its only endpoint was dialed
-    has_healthy_elsewhere: bool = False  # than on the host of that endpoint, among the instances of its service
     is_outdated: bool = False  # its host reaches no server, so even a healthy endpoint may have failed
     role: RoleConfig | None = None  # it selects by a tag that may be a role
 

@@ -1,10 +1,11 @@
 """The listeners for calls to the real addresses of a container's neighbours (`mesh.model.neighbours`).
 
 As without Mesh, an address leads to its own container, whatever its health. The endpoint comes from the local
-registration, so it waits for no server and no check. The service's routes and policies apply at its declared ports.
-If they choose among subsets or services, they also choose the instance. `mesh.proxyconfig.undeclared_ports` has the
-routes of a container that declares none. The service's own retries and ejection lead to its other neighbours in the
-same network (`mesh.proxyconfig.peer_groups`).
+registration, so it waits for no server and no check. The service's explicit routes and its policies apply at its
+declared ports (`dialed_chain`). If they choose among subsets or services, they also choose the instance, and so does a
+failover while no instance is healthy. `mesh.proxyconfig.undeclared_ports` has the routes of a container that declares
+none. The service's own retries and ejection lead to its other neighbours in the same network
+(`mesh.proxyconfig.peer_groups`).
 """
 
 import dataclasses
@@ -19,6 +20,7 @@ from mesh.model.catalog import Node, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import implied_upstream
 from mesh.model.intention import WILDCARD
+from mesh.model.last_resort import rank_of
 from mesh.model.neighbours import Neighbour, calling_address, service_behind, subnet_at
 from mesh.model.ports import AUTO, application_ports
 from mesh.model.workload_ports import ANY_PORT, listening_ports
@@ -26,6 +28,7 @@ from mesh.names import fold
 from mesh.proxy.any_port import is_for_any_port, is_for_neighbour
 from mesh.proxy.neighbour_sources import with_source
 from mesh.proxy.sidecar_config import NO_LIMIT, EndpointConfig, OutboundListener, SidecarConfig, TargetConfig
+from mesh.proxyconfig.dialed_chain import dialed_chain, is_own_instance, is_whole
 from mesh.proxyconfig.endpoints import LOOPBACK, endpoint_id
 from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.inputs import SidecarInputs
@@ -35,13 +38,12 @@ from mesh.proxyconfig.peer_groups import (
     TargetEndpoints,
     may_have_rule,
     with_probe_target,
-    without_routes,
 )
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.undeclared_ports import callable_rows, chain_at
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.proxyconfig.virtual import VirtualListeners
-from mesh.traffic.chain import Chain, ChainTarget, Instances
+from mesh.traffic.chain import Chain, ChainTarget, Instances, without_routes
 from mesh.traffic.effective import Entries
 from mesh.traffic.ports import Port
 
@@ -65,6 +67,7 @@ def with_neighbours(
         key = " ".join((address, *own))
         before, rendered = former.get(key, ((), ()))
         if not before or not all(map(operator.is_, before, sources)) or chooses_instances(known.chain):
+            known = _dialed_inputs(known, inputs.surroundings)
             rendered = tuple(
                 _with_sources(_as_dialed(listener, known.chain), address, inputs)
                 for listener in _listeners(neighbour, address, known, inputs, warnings, peers)
@@ -129,7 +132,7 @@ def _replicas(by_address: dict[str, Neighbour], inputs: SidecarInputs) -> dict[s
         subnet = subnet_at(neighbour.sidecar.proxy_settings.container_interfaces, address)
         networks.setdefault((service_behind(neighbour.sidecar), subnet), {})[address] = neighbour.sidecar
     for (name, subnet), sidecars in networks.items():
-        known = inputs.upstreams[name]
+        known = _dialed_inputs(inputs.upstreams[name], here)
         if len(sidecars) < 2 or known.chain is None or chooses_instances(known.chain) or not may_have_rule(known.chain):
             continue
         listed = {endpoint_id(row): row for row in known.instances.get(name, ())}
@@ -175,12 +178,26 @@ def _with_sources(listener: OutboundListener, dialed: str, inputs: SidecarInputs
 
 
 def chooses_instances(chain: Chain | None) -> bool:
-    """Return whether routes choose the instance, whichever neighbour's address the caller has dialed."""
-    return chain is not None and any(
-        group.label != chain.service or group.filter
-        for target in (chain.target, *chain.targets)
-        for group in target.instances
-    )
+    """Return whether a chain chooses the instance, whichever neighbour's address the caller has dialed."""
+    if chain is None:
+        return False
+    chain = chain.dialed or chain
+    groups = (group for target in (chain.target, *chain.targets) for group in target.instances)
+    return any(group.label != chain.service or group.filter for group in groups)
+
+
+def _dialed_inputs(known: UpstreamInputs, here: CallerContext) -> UpstreamInputs:
+    """Return the inputs for a neighbour's address. The service's failover applies only while it is needed."""
+    if known.chain is None:
+        return known
+    chain = dialed_chain(known.chain, here)
+    if any(rank_of(row) == "healthy" for row in known.instances.get(chain.service, ())):
+        first, *others = (
+            replace(target, instances=target.instances[:1]) if is_whole(target, chain.service) else target
+            for target in (chain.target, *chain.targets)
+        )
+        chain = replace(chain, target=first, targets=tuple(others))
+    return dataclasses.replace(known, chain=chain)
 
 
 def _listeners(
@@ -203,8 +220,10 @@ def _listeners(
         return listener.target
 
     def completed(listener: OutboundListener, *, is_declared: bool) -> OutboundListener:
+        unrouted = partial(unrouted_target, listener.bind_port, is_declared=is_declared)
+        if is_own_instance(inputs.surroundings, name) and chooses_instances(chain):
+            listener = _with_target(listener, unrouted())
         if inputs.surroundings.moves_dialed_calls and chooses_instances(chain):
-            unrouted = partial(unrouted_target, listener.bind_port, is_declared=is_declared)
             return with_probe_target(listener, row, unrouted)
         return listener if peers is None else peers.with_groups(listener, row, is_declared=is_declared)
 
@@ -217,6 +236,12 @@ def _listeners(
         )
         yield completed(listener, is_declared=False)
     yield any_port_listener(render, row, address)
+
+
+def _with_target(listener: OutboundListener, target: TargetConfig) -> OutboundListener:
+    """Return the listener with this target in place of the one with its name."""
+    first, *others = (target if own.name == target.name else own for own in (listener.target, *listener.targets))
+    return replace(listener, target=first, targets=tuple(others))
 
 
 def _renderer(known: UpstreamInputs, row: ServiceHealth, here: CallerContext, warnings: list[str]) -> UpstreamRender:

@@ -9,6 +9,9 @@ the primary. Authorization policies select by them too, and a caller's agent doe
 equal labels are also what shows that a peer admits the same calls. Only a label that holds a port may differ, such as
 the `gRPC_port` of Spring's gRPC starter: it is a part of the address, and instances on one host cannot share it.
 
+Such labels may state a role. A peer whose agent is silent cannot report that it has lost them, so it takes no calls
+from the others. The condition of a moved call names them too (`mesh.proxy.confirmation`).
+
 Each group of peers has one virtual listener, at a name that no connection can have as its destination. Its target holds
 the endpoints, their ejections and the circuit breaker for all of the group's addresses, which keeps the configuration
 linear. The listener of an address still has only the dialed endpoint, and names the group in `TargetConfig.movable`.
@@ -31,18 +34,22 @@ from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.check import ServiceHealth
 from mesh.model.discovered import APPLICATION_LABELS_KEY, DISCOVERED_KEY, is_proven
 from mesh.model.host_workloads import PROJECT_KEY
+from mesh.model.kubernetes_services import VERSION_LABELS
+from mesh.model.last_resort import is_silent
 from mesh.names import fold
+from mesh.proxy.confirmation import CHECKS_PASS, condition_for, metadata_digest, tag_digest
 from mesh.proxy.dialed_calls import has_rule, is_probe
 from mesh.proxy.sidecar_config import PEER_GROUP, EndpointConfig, Movable, OutboundListener, TargetConfig
 from mesh.proxy_settings import ProxySettings
+from mesh.proxyconfig.dialed_chain import is_own_instance
 from mesh.proxyconfig.endpoints import endpoint_id, matching_instances
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamRender
-from mesh.traffic.chain import Chain, ChainTarget, Instances
+from mesh.traffic.chain import Chain
 from mesh.traffic.effective import Entries
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.policy import RetryPolicy
-from mesh.traffic.route import Forward, RouteTable, Rule
+from mesh.traffic.route import Forward, Rule
 
 Reason = Literal["moves", "tcp", "no_rule", "probe", "own_service", "direct", "unproven", "no_peer", "waiting"]
 
@@ -60,6 +67,7 @@ _REASONS: Final[Mapping[Reason, str]] = {
 _PROBED_SUBSET: Final = "_dialed"  # no real subset can have this name
 _OWN_PREFIXES: Final = ("mesh-", "consul-")  # of the metadata in which Mesh records an instance's name and state
 _COMPARED_KEYS: Final = (PROJECT_KEY, APPLICATION_LABELS_KEY)  # despite those
+_FIXED_KEYS: Final = (*VERSION_LABELS, "namespace")  # never a role
 _PORT_LABEL: Final = re.compile(r"((?:[^=]*[._-])?port)=[0-9]{1,5}", re.IGNORECASE)
 
 
@@ -131,13 +139,13 @@ class PeerGroups:
 
         Without `request`, decide whether any call may move.
         """
-        rules, egress = self._rules(target), self._here.egress
+        rules = self._rules(target)
         retries = _retries_to(listener, target) if request is None else [request.retry]
         conditions: tuple[tuple[Reason, Callable[[], bool]], ...] = (
             ("tcp", lambda: listener.protocol != "http" and not listener.detects),
             ("no_rule", lambda: not any(has_rule(rules, retry) for retry in retries)),
             ("probe", lambda: request is not None and is_probe(request.head)),
-            ("own_service", lambda: egress is not None and fold(egress.caller) == fold(self._service)),
+            ("own_service", lambda: is_own_instance(self._here, self._service)),
             ("direct", lambda: self._is_direct(row)),
             ("unproven", lambda: DISCOVERED_KEY in row.service.meta and not is_proven(row.node, row.checks)),
             ("no_peer", lambda: len(self.group_of(row)) < 2),
@@ -153,10 +161,32 @@ class PeerGroups:
         identity = self._network, listener.bind_port, name, self._labels[endpoint_id(row)]
         address = f"{PEER_GROUP}{self._service}/{hashlib.sha256(repr(identity).encode()).hexdigest()[:16]}"
         if address not in self.listeners:
+            group = self._with_conditions(target.only(self.group_of(row)), row)
             self.listeners[address] = OutboundListener(
-                address, 0, target.only(self.group_of(row)), listener.protocol, role="virtual", detects=listener.detects
+                address, 0, group, listener.protocol, role="virtual", detects=listener.detects
             )
         return replace(self._rules(name), group=address)
+
+    def _with_conditions(self, group: TargetConfig, row: ServiceHealth) -> TargetConfig:
+        """Return an instance's group for calls that need its labels, and none of the tags that only others have."""
+        own = _role_digests(row)
+        condition = condition_for(own, self._all_tags - own)
+        if condition == CHECKS_PASS and APPLICATION_LABELS_KEY not in row.service.meta:
+            return group
+
+        def for_role(peer: EndpointConfig) -> EndpointConfig:
+            rank = "failing" if peer.id in self._silent and peer.rank != "withdrawn" else peer.rank
+            return replace(peer, rank=rank, condition=peer.condition and condition)
+
+        return replace(group, endpoints=tuple(map(for_role, group.endpoints)))
+
+    @cached_property
+    def _silent(self) -> set[str]:
+        return {endpoint_id(row) for row in self._rows if is_silent(row)}
+
+    @cached_property
+    def _all_tags(self) -> set[str]:
+        return {tag_digest(tag) for row in self._rows for tag in row.service.tags if not _PORT_LABEL.fullmatch(tag)}
 
     def group_of(self, row: ServiceHealth) -> Sequence[str]:
         """Return the endpoint IDs of an instance and its peers."""
@@ -199,12 +229,6 @@ class PeerGroups:
         return sorted(filters - {""})
 
 
-def without_routes(chain: Chain) -> Chain:
-    """Return the chain that leads to the service's own instances, with its policies."""
-    whole = ChainTarget(chain.service, (Instances(chain.service),))
-    return replace(chain, target=whole, targets=(), routes=RouteTable(), tcp_routes=())
-
-
 def with_probe_target(
     listener: OutboundListener, row: ServiceHealth, unrouted: Callable[[], TargetConfig]
 ) -> OutboundListener:
@@ -230,6 +254,16 @@ def _own_labels(row: ServiceHealth) -> tuple[object, ...]:
     keys = (key for key in sidecar.meta if key in _COMPARED_KEYS or not key.startswith(_OWN_PREFIXES))
     meta = (f"{key}={sidecar.meta[key]}" for key in keys)
     return _without_ports(sidecar.tags), _without_ports(meta), sidecar.proxy_settings.admit_neighbours
+
+
+def _role_digests(row: ServiceHealth) -> set[str]:
+    """Return the digests of the tags and metadata that may state an instance's role."""
+    tags = {tag_digest(tag) for tag in row.service.tags if not _PORT_LABEL.fullmatch(tag)}
+    return tags | {
+        metadata_digest(key, value)
+        for key, value in row.service.meta.items()
+        if not (key.startswith(_OWN_PREFIXES) or key in _FIXED_KEYS or _PORT_LABEL.fullmatch(f"{key}={value}"))
+    }
 
 
 def _without_ports(labels: Iterable[str]) -> tuple[str, ...]:

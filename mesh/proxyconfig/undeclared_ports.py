@@ -32,6 +32,7 @@ from mesh.traffic.tcp_route import TcpRule, tcp_target_names
 
 def chain_at(chain: Chain, sidecar: Service, port: int) -> Chain:
     """Return the part of a chain that applies at one of the ports on which a container listens."""
+    chain = chain.dialed or chain
     if len(listening_ports(sidecar)) == 1:
         return chain
     hosts = tuple(replace(host, rules=tuple(_rules_naming(host.rules, port))) for host in chain.routes.hosts)

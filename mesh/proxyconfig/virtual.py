@@ -37,7 +37,6 @@ from mesh.proxy_settings import SERVICES_MAX, WORKLOAD_PRELOAD_SERVICES, ProxySe
 from mesh.proxyconfig.discovered import discovered_listeners
 from mesh.proxyconfig.endpoints import endpoint_id, ip_address
 from mesh.proxyconfig.external_listeners import RenderedHosts
-from mesh.proxyconfig.peer_groups import PeerGroups, without_routes
 from mesh.proxyconfig.plain_names import addresses_of, name_prefixes, namespace_in
 from mesh.proxyconfig.port_routes import PortTarget
 from mesh.proxyconfig.proxy_defaults import with_defaults
@@ -286,34 +285,10 @@ def _render(
         by_tag += (replace(for_tag(at_port, tag), role="virtual", service=name) for at_port in at_ports)
     direct = [*_direct_listeners(name, render, [row for row in rows if _is_dialed_directly(row, entries)])]
     unrouted = {(relay.bind_address, relay.bind_port): relay for relay in direct}  # `DialedDirectly` ignores routes
-
-    def alone(row: ServiceHealth, port: int) -> OutboundListener:
-        plain = without_routes(chain)
-        of_row = UpstreamRender(upstream, UpstreamInputs(plain, {name: (row,)}), plain, here, [], ignores_locality=True)
-        return replace(of_row.listener(service.address, port, service_port=port), role="virtual", service=name)
-
-    def without_locality(port: int) -> OutboundListener | None:
-        if not render.has_locality_policy:
-            return None
-        everywhere = UpstreamRender(upstream, known, chain, here, [], ignores_locality=True)
-        return everywhere.listener(service.address, port, service_port=port)
-
-    claimants = rows or known.discovered
-    peers = PeerGroups(render, rows, entries, here)
-    at_claims = discovered_listeners(
-        (listener, *by_port),
-        claimants,
-        here.loopback_node,
-        alone,
-        without_locality,
-        peers,
-        keeps_probes=here.moves_dialed_calls,
-    )
     discovered = [
         replace(unrouted.get((routed.bind_address, routed.bind_port), routed), is_discovered=routed.is_discovered)
-        for routed in at_claims
+        for routed in discovered_listeners(render, (listener, *by_port), upstream, known, entries, here)
     ]
-    discovered += peers.listeners.values()
     external = _destination_listeners(listener, rows, entries, here)
     further = (*by_port, *_workload_listeners(name, render, rows), *map(without_roles, discovered), *direct, *external)
     return _Service(listener, tuple(_declared_addresses(rows)), further, tuple(dict.fromkeys(warnings)), tuple(by_tag))

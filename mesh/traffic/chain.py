@@ -4,6 +4,7 @@ A target and its failover targets are combined into one target, whose groups of 
 """
 
 from collections.abc import Iterable, Iterator
+from contextlib import suppress
 
 import msgspec
 from msgspec.structs import replace
@@ -18,6 +19,7 @@ from mesh.model.remotes import Origin
 from mesh.names import fold
 from mesh.traffic.client_tls import BackendTls
 from mesh.traffic.consul import header_edits_of, retry_policy_of, route_match_of, timeouts_of
+from mesh.traffic.default_subset import without_default_subset
 from mesh.traffic.effective import Entries, ServiceConfig, TrafficConfig, forward_all, prepend_rules, traffic_config
 from mesh.traffic.entries.defaults import ProxyDefaults
 from mesh.traffic.entries.routing import Route, Split
@@ -97,6 +99,7 @@ class Chain(msgspec.Struct, frozen=True):
     backend_tls: tuple[BackendTls, ...] = ()  # of a gateway's backend, the oldest first
     retries_requests: bool = False  # a resource of the service itself, not a wildcard's, retries its HTTP requests
     inherited: frozenset[str] = frozenset()  # the keys of `policies` that come from a wildcard's rule
+    dialed: "Chain | None" = None  # the same without the service's default subset, for its instances' own addresses
 
 
 class TracedChain(msgspec.Struct, frozen=True):
@@ -127,7 +130,20 @@ def compile_chain(service: str, config: Entries | TrafficConfig, *, datacenter: 
     name, origin = split_label(service)
     if origin.peer:
         return _peer_chain(name, origin, traffic_config(config))
-    return _Compiler(name, traffic_config(config), datacenter, origin.datacenter).compile()
+    traffic = traffic_config(config)
+    chain = _Compiler(name, traffic, datacenter, origin.datacenter).compile()
+    if origin or (plain := without_default_subset(name, traffic)) is None:
+        return chain
+    dialed = without_routes(chain)
+    with suppress(ConfigError):  # in a failover that the default subset never uses
+        dialed = _Compiler(name, plain, datacenter, "").compile()
+    return replace(chain, dialed=dialed)
+
+
+def without_routes(chain: Chain) -> Chain:
+    """Return the chain that leads to the service's own instances, with its policies."""
+    whole = ChainTarget(chain.service, (Instances(chain.service),))
+    return replace(chain, target=whole, targets=(), routes=RouteTable(), tcp_routes=(), dialed=None)
 
 
 def compile_backend(target: str, config: TrafficConfig, *, datacenter: str) -> Chain:

@@ -4,13 +4,12 @@ That is the instance at an outbound listener's address, or the application of an
 client's calls can move to the instance's peers, they avoid it once it is frozen, and the client keeps its connection.
 
 A client resolves a name again only when its connection ends. So its connection must not outlast the instance, and the
-application's own GOAWAY has to reach it. Between two sidecars, that is a setting, so that their connection stays.
+application's own GOAWAY has to reach it (`goaways`).
 """
-
-from typing import Final
 
 from agent.dataplane.downstream.authorizer import Authorizer
 from agent.dataplane.downstream.downstream_tls import DownstreamTls
+from agent.dataplane.downstream.goaways import Goaways
 from agent.dataplane.downstream.http_accepted import HttpAccepted, Instance
 from agent.dataplane.downstream.target_selection import HttpRouter
 from agent.dataplane.upstream.dialed import instance_at
@@ -21,11 +20,9 @@ from agent.dataplane.upstream.peer_group import PeerGroup
 from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.proxy.freeze_board import FreezeBoard
-from mesh.proxy.freeze_watch import NEVER, Waiter
+from mesh.proxy.freeze_watch import Waiter
 from mesh.proxy.lost_peers import SilentPeer
 from mesh.proxy.port_selection import selects_http2
-
-GOAWAY_INTERVAL_S: Final = 0.5  # an application ends all its connections together, and clients need only one GOAWAY
 
 
 class DialedInstance(Instance):
@@ -50,14 +47,14 @@ class DialedInstance(Instance):
         self._authorizer = authorizer
         self._probe = InstanceProbe(endpoint, board, self._connection_in_use)
         self._is_closed = False
-        self._goaway_at = -NEVER
-        target.goaway_handlers[endpoint.key] = self._pass_goaway
+        self._goaways = Goaways(self._probe, connections, self._passes_goaways)
+        target.goaway_handlers[endpoint.key] = self._goaways.receive
 
     def close(self) -> None:
         """Withhold no more replies."""
         self._is_closed = True
         self._probe.close()
-        if self._target.goaway_handlers.get(self.endpoint.key) == self._pass_goaway:
+        if self._target.goaway_handlers.get(self.endpoint.key) == self._goaways.receive:
             del self._target.goaway_handlers[self.endpoint.key]
 
     def end_connections(self) -> None:
@@ -67,15 +64,8 @@ class DialedInstance(Instance):
             if accepted.session is not None:
                 accepted.session.drain(0.0)
 
-    def _pass_goaway(self) -> None:
-        """Pass the application's GOAWAY to the HTTP/2 clients, unless their next calls are held."""
-        now = self._target.reactor.now
-        if self._is_closed or self.is_restarting() or now < self._goaway_at + GOAWAY_INTERVAL_S:
-            return
-        self._goaway_at = now
-        for accepted in tuple(self._connections):
-            if accepted.session is not None:
-                accepted.session.pass_goaway()
+    def _passes_goaways(self) -> bool:
+        return not (self._is_closed or self.is_restarting())
 
     def is_restarting(self) -> bool:
         hold = self._target.hold

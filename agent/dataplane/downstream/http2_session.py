@@ -4,8 +4,9 @@ from typing import Final
 
 from agent.dataplane.downstream.http_accepted import KEEP_ALIVE_TIMEOUT_S, HttpAccepted, Session, with_setting
 from agent.dataplane.downstream.withheld_replies import UnreachedCall, WithheldReplies
-from agent.dataplane.io.connection import WRITE_BYTES_LOW
+from agent.dataplane.io.connection import NEVER, WRITE_BYTES_LOW
 from agent.dataplane.io.http2_streams import Link, StreamEnd
+from agent.dataplane.upstream.http2_channel import ClientStream
 from mesh.http.events import Rejected
 from mesh.http.fields import Headers
 from mesh.http.head import RequestHead, ResponseHead
@@ -38,8 +39,16 @@ STUCK_S: Final = 30.0  # between checks that a client still reads a response whi
 DISCARD_TIMEOUT_S: Final = 5.0
 DISCARD_BYTES_MAX: Final = 32 * 1024 * 1024
 CANCEL_WAIT_S: Final = 0.5  # for a client to cancel a call whose deadline has passed
+BETWEEN_CALLS_S: Final = 1.0  # for which a client still uses the upstream connection of its last call
+REPORT_INTERVAL_S: Final = 0.5  # between the GOAWAYs that a calling sidecar learns of, which must not look like a flood
 
 _UNPARSED: Final = RequestHead(b"GET", b"/", None, b"", ())  # a placeholder for a request that could not be parsed
+
+
+def _upstream_number(exchange: Exchange | None) -> int:
+    """Return the number of the HTTP/2 connection that carries an exchange, or 0."""
+    stream: object = None if exchange is None else exchange.channel
+    return stream.channel.number if isinstance(stream, ClientStream) else 0
 
 
 class ServerStream(StreamEnd, Caller, ResponseWriter):
@@ -74,6 +83,7 @@ class ServerStream(StreamEnd, Caller, ResponseWriter):
     def send_response(self, head: ResponseHead, request: RequestHead) -> bytes:
         if request.upgrade:
             head = without_handshake(head, request)
+        self._session.last_upstream = _upstream_number(self.exchange)
         self._session.frames.respond(self.stream, head, request)
         self.link.flush_soon()
         return b""
@@ -328,7 +338,9 @@ def _is_repeatable(exchange: Exchange) -> bool:
 class Http2Session(Session):
     """An HTTP/2 session."""
 
-    __slots__ = ("_ending", "_received_at", "_replies", "accepted", "frames", "link")
+    __slots__ = (
+        "_done_at", "_ending", "_received_at", "_replies", "_reported_at", "accepted", "frames", "last_upstream", "link",
+    )  # fmt: skip
 
     def __init__(self, accepted: HttpAccepted, path_policy: PathPolicy) -> None:
         self.accepted = accepted
@@ -349,6 +361,9 @@ class Http2Session(Session):
         self.link.start()
         self._ending = False  # GOAWAY has been sent
         self._received_at = 0.0
+        self.last_upstream = 0  # the number of the connection that has carried the last response
+        self._done_at = -NEVER  # of the last stream
+        self._reported_at = -NEVER  # of the application's last GOAWAY
         self._replies: WithheldReplies | None = None
 
     def follow_instance(self) -> None:
@@ -525,6 +540,7 @@ class Http2Session(Session):
     def stream_done(self) -> None:
         """Set the connection's idle deadline if its last stream has ended."""
         accepted = self.accepted
+        self._done_at = accepted.reactor.now
         if not self.frames.streams and not accepted.closed:
             accepted.deadline = accepted.reactor.now + KEEP_ALIVE_TIMEOUT_S
             if self._ending:
@@ -565,14 +581,24 @@ class Http2Session(Session):
             reactor = self.accepted.reactor
             reactor.call_at(reactor.now + LAST_REQUESTS_S, self._send_final_goaway)
 
+    def awaits_goaway(self) -> bool:
+        is_ending = self._ending or self.accepted.closed or self.accepted.closing
+        return self._replies is not None and self.frames.has_had_streams and not is_ending
+
+    def uses(self, upstream_number: int) -> bool:
+        """Return True also between two calls, or short calls would evade a server's maximum connection age."""
+        if self.last_upstream == upstream_number and self.accepted.reactor.now < self._done_at + BETWEEN_CALLS_S:
+            return True
+        return any(_upstream_number(exchange) == upstream_number for exchange in self.exchanges)
+
     def pass_goaway(self) -> None:
-        if self._replies is None or self._ending or self.accepted.closed or self.accepted.closing:
-            return
-        if not self.frames.withholds_pings:
+        now = self.accepted.reactor.now
+        if self.frames.withholds_pings:
+            self.last()
+        elif now >= self._reported_at + REPORT_INTERVAL_S:
+            self._reported_at = now
             self.frames.report_goaway()
             self.link.flush_soon()
-        elif self.frames.has_had_streams:
-            self.last()
 
     def _send_final_goaway(self) -> None:
         accepted = self.accepted

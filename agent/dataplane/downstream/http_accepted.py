@@ -187,6 +187,14 @@ class Session(ABC):
     def last(self) -> None:
         """Accept no requests after those in flight, or after the next one if none is in flight."""
 
+    def awaits_goaway(self) -> bool:
+        """Return whether the client would have to learn of the dialed instance's GOAWAY."""
+        return False
+
+    def uses(self, upstream_number: int) -> bool:
+        """Return whether the client's calls are on the HTTP/2 connection with this number."""
+        return False
+
     def pass_goaway(self) -> None:  # noqa: B027 - only HTTP/2 has one
         """Notify the client that the dialed instance has sent GOAWAY."""
 

@@ -199,7 +199,8 @@ class Endpoint:
         attempt.endpoint = attempt.chosen = self
         attempt.endpoint_host = self.place
         attempt.imported = self.imported
-        attempt.condition = self.condition()
+        condition = self.condition()
+        attempt.condition = "" if condition and self.target.was_dialed(self.key, attempt) else condition
         self.active += 1
         self.target.breaker.requests += 1
         if self.ewma is not None:

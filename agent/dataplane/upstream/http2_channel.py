@@ -1,5 +1,6 @@
 """An HTTP/2 connection to an endpoint. Each of its streams is the channel of one attempt."""
 
+from functools import partial
 from typing import Final
 
 from agent.dataplane.io.connection import NEVER
@@ -396,7 +397,7 @@ class Http2Channel(Dialed):
         self.frames.application_goes_away = False
         handler = self.endpoint.target.goaway_handlers.get(self.endpoint.key)
         if handler is not None and self.requests:
-            self.reactor.call_soon(handler)
+            self.reactor.call_soon(partial(handler, self.number))
 
     def deliver(self, end: ClientStream, delivery: Delivery) -> None:
         """Pass what one read contained for a stream to its attempt."""

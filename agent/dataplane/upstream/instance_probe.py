@@ -93,7 +93,8 @@ class InstanceProbe(StreamOwner, Prober):
     """The probes of one endpoint. `connection_in_use` returns an HTTP/2 connection of its calls, if there is one."""
 
     __slots__ = (
-        "_board", "_channel", "_connection_in_use", "_name", "_second", "_timer", "endpoint", "source_ip", "watch",
+        "_board", "_channel", "_connection_in_use", "_name", "_second", "_timer", "endpoint", "source_ip",
+        "was_turned_away", "watch",
     )  # fmt: skip
 
     def __init__(
@@ -101,6 +102,7 @@ class InstanceProbe(StreamOwner, Prober):
     ) -> None:
         self.endpoint = endpoint
         self.source_ip = ""  # at which the application sees the next probe
+        self.was_turned_away = False  # the last probe found the port closed, or a relay ended it without a response
         self.watch = FreezeWatch(self)
         self._board = board
         self._connection_in_use = connection_in_use
@@ -115,8 +117,9 @@ class InstanceProbe(StreamOwner, Prober):
         """True if a probe of this worker is outstanding, or one of any worker is overdue or has just been refused."""
         return self.watch.is_probing or self._board.has_notice(self._name)
 
-    def responded(self, *, is_closed: bool = False) -> None:
+    def responded(self, *, is_closed: bool = False, is_dropped: bool = False) -> None:
         self._stop_waiting()
+        self.was_turned_away = is_closed or (is_dropped and not self.endpoint.target.is_local)
         if is_closed and not self.endpoint.target.is_local:
             self._board.post(self._name)
         self.watch.receive_response(self.endpoint.target.reactor.now, is_closed=is_closed)
@@ -165,6 +168,7 @@ class InstanceProbe(StreamOwner, Prober):
     # ---- for the watch
 
     def send_probe(self) -> None:
+        self.was_turned_away = False
         channel, transport = self._channel, self.endpoint.target.transport
         if channel is None or channel.closed or channel.closing or channel.transport is not transport:
             self._connect()
@@ -215,4 +219,4 @@ class InstanceProbe(StreamOwner, Prober):
         if channel.has_responded:  # the peer may have closed it before this probe
             self._connect()
         else:
-            self.responded(is_closed=channel.is_refused)
+            self.responded(is_closed=channel.is_refused, is_dropped=True)

@@ -7,6 +7,8 @@ from agent.dataplane.io.resolver import Names
 from agent.dataplane.telemetry.metrics import TargetMetrics
 from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
 from agent.dataplane.upstream.target import PooledTarget
+from mesh.proxy.attempts import UpstreamAttempt
+from mesh.proxy.confirmation import CHECKS_PASS
 from mesh.proxy.dialed_calls import MOVED
 from mesh.proxy.freeze_watch import FreezeWatch
 from mesh.proxy.host_counts import Row
@@ -53,8 +55,14 @@ class PeerGroup(PooledTarget):
             plan.endpoint = own if own.health.gate.cause is None else None
         return plan
 
+    def was_dialed(self, key: str, attempt: Attempt) -> bool:
+        return isinstance(attempt, UpstreamAttempt) and attempt.parent.plan.dialed == key
+
     def _choose(self, attempt: Attempt, exchange: Exchange) -> PooledEndpoint | None:
         endpoint = self._prefer_dialed(attempt, exchange)
+        if self._is_closed and endpoint is not None and endpoint.config.condition != CHECKS_PASS:
+            # The group has dissolved during the call, perhaps because this peer has taken another role.
+            return self.endpoint_with(exchange.plan.dialed) or endpoint
         if not self.watches or endpoint is None or not self.avoids(endpoint.key):
             return endpoint
         for watch in self.watches:

@@ -14,6 +14,7 @@ from mesh.proxy.breaker import Breaker
 from mesh.proxy.confirmation import Confirmer
 from mesh.proxy.ejection import Ejector, Owner
 from mesh.proxy.host_counts import Row, no_rows
+from mesh.proxy.interfaces import Attempt
 from mesh.proxy.liveness import DEFAULT_KEEPALIVE
 from mesh.proxy.pool import IDLE_TIMEOUT_S
 from mesh.proxy.request_limit import RequestLimit
@@ -56,7 +57,8 @@ class TargetBase(Owner):
         self.multiplexes = False  # HTTP/1.1 requests may share connections, if an endpoint agrees
         self.connect_timeout_s = 0.0
         self.waits_if_busy = False
-        self.goaway_handlers: dict[str, Callable[[], None]] = {}  # by the key of an endpoint that clients have dialed
+        # By the key of an endpoint that clients have dialed. Each takes the number of the connection.
+        self.goaway_handlers: dict[str, Callable[[int], None]] = {}
         self.may_probe = True  # see `mesh.proxy.accept_guard`
         self.idle_timeout_s = IDLE_TIMEOUT_S
         self.response_head_bytes_max = HEAD_BYTES_MAX
@@ -64,6 +66,10 @@ class TargetBase(Owner):
     def confirms(self, condition: str) -> bool:
         """Return whether a call with this condition may reach the target. Only an application's sidecar decides."""
         return not condition or self.confirmer is None or self.confirmer.confirms(condition)
+
+    def was_dialed(self, key: str, attempt: Attempt) -> bool:
+        """Return whether an attempt's caller has itself chosen the endpoint with this key."""
+        return False
 
     def health_changed(self) -> None:
         """Handle a change of an endpoint's `usable`."""

@@ -42,9 +42,9 @@ class Application:
         trio.lowlevel.notify_closing(self.listener)
         self.listener.close()
 
-    async def send_goaway(self):
-        """Begin the graceful end of the open connections, as at their maximum age."""
-        sockets, self._sockets = self._sockets, []
+    async def send_goaway(self, first=0):
+        """Begin the graceful end of the open connections from the one at position `first`, as at their maximum age."""
+        sockets, self._sockets = self._sockets[first:], self._sockets[:first]
         for sock in sockets:
             with contextlib.suppress(OSError):
                 await sock.send(frames.goaway_frame(frames.WINDOW_BYTES_MAX, frames.NO_ERROR))

@@ -389,3 +389,32 @@ async def test_an_applications_connection_close_reaches_its_client(autojump_cloc
             lines = (await stream.receive_some()).decode().split("\r\n")
             assert [line for line in lines if line.startswith("connection")] == ["connection: close"] * len(headers)
         assert await stream.receive_some() == b""
+
+
+def resolver(**fields):
+    subsets = {"primary": {"Filter": '"primary" in Service.Tags'}}
+    return {"Kind": "service-resolver", "Name": "api", "Subsets": subsets, **fields}
+
+
+TO_PRIMARY = {"Match": {"HTTP": {"PathPrefix": "/write"}}, "Destination": {"ServiceSubset": "primary"}}
+
+
+async def test_a_default_subset_diverts_no_dialed_address_but_a_route_does(autojump_clock, dialing):
+    async with dialing(resolver(DefaultSubset="primary"), tags=("primary",)) as dialer:
+        assert await dialer.outcomes("a") == {("a", 503): 10}
+        await dialer.mesh.apply({"Kind": "service-router", "Name": "api", "Routes": [TO_PRIMARY]})
+        assert await dialer.outcomes("a", path="/write") == {("b", 200): 10}
+        assert await dialer.outcomes("a") == {("a", 503): 10}
+
+
+async def test_a_failover_diverts_no_dialed_address_while_an_instance_is_healthy(autojump_clock, dialing):
+    async with dialing(resolver(Failover={"*": {"Service": "other"}})) as dialer:
+        assert await dialer.outcomes("a") == {("a", 503): 10}
+
+
+async def test_connections_between_instances_of_one_service_ignore_its_routes(autojump_clock, dialing):
+    subsets = resource("DestinationRule", host="api", subsets=[{"name": "v2", "labels": {"version": "v2"}}])
+    tcp = resource("VirtualService", hosts=["api"], tcp=[{"route": [{"destination": {"host": "api", "subset": "v2"}}]}])
+    for caller, receiver in (("web", "b"), ("api", "a")):
+        async with dialing(subsets, tcp, caller=caller, meta={"version": "v2"}) as dialer:
+            assert {(await dialer.call("a", headers={"connection": "close"})).app for _ in range(6)} == {receiver}

@@ -366,6 +366,51 @@ async def test_application_goaway_reaches_its_clients_and_spares_their_streams(s
         assert client.answers[(await client.call(b"/quick")).number] == bytes(5)
 
 
+@on_each_path
+async def test_goaway_on_an_idle_connection_spares_the_stream_of_another_client(scene, autojump_clock, path):
+    scene.apply(path)
+    scene.app.streams_max = 1
+    streaming = await scene.connect()
+    await streaming.call(b"/slow")
+    other = await scene.connect()
+    stream = await other.call(b"/slow")
+    other.frames.reset(stream, frames.CANCEL)
+    await other.flush()
+    await trio.sleep(3)
+    assert scene.app.connections == 2
+    await scene.app.send_goaway(first=1)
+    await trio.sleep(3)
+    assert streaming.goaways == []
+
+
+@pytest.mark.parametrize("path", ["auto", "grpc", "relayed"])
+async def test_goaway_reaches_only_the_clients_that_use_its_connection(scene, autojump_clock, path):
+    scene.apply(path)
+    idle, streaming, between_calls = [await scene.connect() for _ in range(3)]
+    for client, pause_s in ((idle, 3), (between_calls, 0)):
+        stream = await client.call(b"/quick")
+        client.frames.reset(stream, frames.CANCEL)
+        await client.flush()
+        await trio.sleep(pause_s)
+    await streaming.call(b"/slow")
+    await scene.app.send_goaway()
+    await trio.sleep(3)
+    assert [bool(client.goaways) for client in (idle, streaming, between_calls)] == [False, True, True]
+
+
+@on_each_path
+async def test_a_graceful_shutdown_reaches_idle_clients(scene, autojump_clock, path):
+    scene.apply(path)
+    client = await scene.connect()
+    client.frames.reset(await client.call(b"/quick"), frames.CANCEL)
+    await client.flush()
+    await trio.sleep(3)
+    scene.app.stop_listening()
+    await scene.app.send_goaway()
+    await trio.sleep(1)
+    assert set(client.goaways) == {frames.NO_ERROR}
+
+
 @pytest.mark.parametrize(
     "settings",
     [{"dialed": ""}, {"hold": HoldConfig(began_at=1.0, requests_s=30.0, connections_s=10.0)}],

@@ -14,6 +14,7 @@ from mesh.http.head import RequestHead
 from mesh.model.catalog import Node, Service, TransparentProxy, VirtualIp
 from mesh.model.check import Check, ServiceHealth
 from mesh.model.discovered import APPLICATION_LABELS_KEY, DISCOVERED_KEY, PROOF_PREFIX, application_labels
+from mesh.proxy.confirmation import AgentPresence, Confirmer, OwnHealth
 from mesh.proxy.dialed_calls import is_probe
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig, is_peer_group
 from mesh.proxyconfig.external import egress_of
@@ -129,6 +130,31 @@ def test_a_tag_that_only_the_application_has_separates_instances():
 
     rows = with_application(1, "primary"), with_application(2, "replica"), with_application(3, "replica"), instance(4)
     assert destinations(renderer(EJECTION)((*rows, with_application(5)))) == {2: {3}, 3: {2}, 4: {5}, 5: {4}}
+
+
+def confirming(row, *, is_silent=False):
+    """Return an instance whose sidecar decides on conditions, also without its agent."""
+    alive = replace(row.checks[0], status="critical" if is_silent else "passing")
+    own = Check(row.node.node, "http", "http", "passing", cause="", is_repeatable=True)
+    return replace(row, checks=(alive, own))
+
+
+@pytest.mark.parametrize(
+    ("labels", "is_role"), [({"tags": ("primary",)}, True), ({"role": "primary"}, True), ({"version": "v1"}, False)]
+)
+def test_a_silent_instance_that_may_have_lost_its_role_is_no_standby_for_its_peers(labels, is_role):
+    rows = confirming(instance(1, **labels)), confirming(instance(2, **labels), is_silent=True)
+    (group,) = (one.target for one in renderer(EJECTION)(rows) if is_peer_group(one.bind_address))
+    assert [endpoint.rank for endpoint in group.endpoints] == ["healthy", "failing" if is_role else "silent"]
+
+
+@pytest.mark.parametrize(("own", "is_confirmed"), [((), True), (("primary",), False)])
+def test_a_peer_that_has_been_promoted_declines_the_calls_for_a_replica(own, is_confirmed):
+    listeners = renderer(EJECTION)(map(confirming, (instance(1, tags=("primary",)), instance(2), instance(3))))
+    (group,) = (one.target for one in listeners if is_peer_group(one.bind_address))
+    confirmer = Confirmer(AgentPresence(), OwnHealth(passes=True, tags=own), ())
+    assert {confirmer.confirms(endpoint.condition) for endpoint in group.endpoints} == {is_confirmed}
+    assert not any(one.target.endpoints[0].condition for one in listeners if one.is_discovered)
 
 
 def test_a_subset_that_selects_by_the_host_separates_instances_even_without_a_route():
