@@ -16,7 +16,8 @@ collect_ignore = ["on_hosts" if PLATFORM == "kubernetes" else "on_kubernetes"]
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    items.sort(key=lambda item: item.path != ROOT / "tests/acceptance/test_healthy.py")
+    """Patroni's hosts end before the shops start, and no step disturbs the shops before the test of their health."""
+    items.sort(key=lambda item: (item.path.name != "test_patroni.py", item.path.name != "test_healthy.py"))
 
 
 @pytest.fixture(scope="session", autouse=True)
