@@ -248,7 +248,7 @@ class ProxySettings:
     response_timeout_ms = Setting(
         number(), None, "The time until an upstream's response begins, or 0 for no limit. A route's or a resolver's "
         "timeout replaces it. gRPC calls and external hosts are exempt.",
-        restricts=False, shown_default="[by protocol](#defaults)",
+        restricts=False, shown_default="none",
     )
     avoid_unhealthy_instances = Setting(
         _FLAG, True, "Calls [avoid instances](../how-to/load-balancing.md#default-ejection) that fail, hang or are "
@@ -265,11 +265,11 @@ class ProxySettings:
     )
     local_idle_timeout_ms = Setting(
         number(), None, "The idle timeout of an inbound request, or 0 for none",
-        restricts=False, proxies="sidecars", shown_default="[by protocol](#defaults)",
+        restricts=False, proxies="sidecars", shown_default="none",
     )
     tcp_idle_timeout_ms = Setting(
         number(), None, "The idle timeout of a TCP connection, or 0 for none",
-        restricts=False, shown_default="[by protocol](#defaults)",
+        restricts=False, shown_default="none",
     )
     tcp_max_connection_duration_ms = Setting(
         number(), 0, "The age at which a TCP connection is reset",
@@ -290,7 +290,7 @@ class ProxySettings:
     )
     max_inbound_connections = Setting(
         _COUNT, None, "Concurrent connections to a sidecar, or to one port of a gateway",
-        restricts=True, shown_default="[by protocol](#defaults)",
+        restricts=True, shown_default="none",
     )
     max_inbound_requests = Setting(
         _WHOLE, 0, "[Concurrent requests](../how-to/overload.md) to each port of an instance, or 0 for no limit",

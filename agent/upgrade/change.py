@@ -12,7 +12,7 @@ RELEASE: Final = VERSION.partition(".dev")[0]
 _NAMES_MAX: Final = 50
 
 # In the order of the list. `unknown` is a change whose calls Mesh has not recorded.
-ChangeKind = Literal["member", "denied", "allowed", "moved", "rule", "setting", "unknown"]
+ChangeKind = Literal["member", "denied", "allowed", "moved", "rule", "limit", "setting", "unknown"]
 
 
 class Change(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):

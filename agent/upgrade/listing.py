@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from agent.upgrade import defaults, workloads
+from agent.upgrade import balancing, defaults, inheritance, limits, workloads
 from agent.upgrade.change import Change, format_names, in_order
 from agent.upgrade.cluster import StoredCluster
 from agent.upgrade.members import Members, is_upgraded, older_members
@@ -22,6 +22,12 @@ _SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
     defaults.retry_budgets,
     defaults.gateway_behaviour,
     defaults.mesh_wide_tcp,
+    limits.protocol_defaults,
+    balancing.destination_rules,
+    balancing.passive_health_checks,
+    balancing.service_traffic,
+    inheritance.inherited_health,
+    inheritance.inherited_weights,
     workloads.early_workloads,
     workloads.separate_registrations,
 )

@@ -26,7 +26,6 @@ from mesh.filters.order import Stage, in_order
 from mesh.filters.paths.envoy import path_filters
 from mesh.filters.rate_limit.envoy import RATE_LIMIT, ROUTE_LIMIT_FILTER, http_rate_limit
 from mesh.proxy.app_unreachable import FULL, UNREACHED
-from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S
 from mesh.proxy.pool import AGE_MAX_S
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, NO_LIMIT
 from mesh.proxyconfig.listener import ListenerConfig
@@ -70,8 +69,8 @@ def connection_manager(
     for routes_name, table in route_tables(name, config).items():
         add_routes(builder, routes_name, replace(config, router=replace(config.router, routes=table)))
     http, idle_s = config.http, config.router.idle_timeout_s
-    if idle_s is None:  # Envoy cannot follow the calling proxy's timeout, and that proxy ends idle requests itself
-        idle_s = IDLE_TIMEOUT_S if config.tls is None else CALL_IDLE_TIMEOUT_S
+    if idle_s is None:  # until a request has its route, which may replace it
+        idle_s = IDLE_TIMEOUT_S
     if http.path_policy.backslashes == "reject":
         builder.approximate("rejecting backslashes in paths", "Envoy converts them to slashes")
     if http.verbatim and config.is_chain:  # a sidecar reports its lack of protocol detection

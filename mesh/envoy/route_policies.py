@@ -14,19 +14,19 @@ from mesh.filters.rate_limit.envoy import rate_limit_settings
 from mesh.model.match import NamedMatch, StringMatch
 from mesh.proxy.app_unreachable import FULL, UNREACHED
 from mesh.proxy.failover import ATTEMPTS_PER_LEVEL, spare_attempts
-from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S
 from mesh.proxy.retry import RETRY_AFTER_MAX_S, SAFE_METHODS, SAFE_RETRIES
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, LOCAL_APPLICATION, TargetConfig
 from mesh.traffic.policy import HashPolicy, RetryPolicy
 from mesh.traffic.route import Rule
 
 _FAILOVER_LEVELS: Final = 3  # the priority levels that one request can pass through
+_CALL_IDLE_TIMEOUT_S: Final = 3600.0  # of a gRPC call at the edge
 
 
 def resending_to_application() -> Json:
     """Return the retry policy for requests to the local application. See `lost_keepalive_race`.
 
-    Envoy cannot tell whether a connection was reused, so it resends an idempotent request after any reset.
+    Envoy cannot tell whether a connection was reused, so it resends a request with a safe method after any reset.
     """
     methods = StringMatch("regex", b"|".join(sorted(SAFE_METHODS)).decode())
     return {
@@ -59,11 +59,11 @@ def attempts(
     timeout = duration(0 if until_head else timeout_s)
     fields: Json = {"timeout": timeout, "retry_policy": retry}
     idle_s, awaited_s = rule.timeouts.idle_s, max(timeout_s, policy.per_try_timeout_s if policy else 0.0)
-    if idle_s is None and target.no_idle_timeout and not is_edge:
-        idle_s = 0.0
+    if idle_s is None and not is_edge:
+        idle_s = None if target.name == LOCAL_APPLICATION else 0.0  # an inbound listener has its own
     elif idle_s is None and is_grpc:
-        idle_s = max(CALL_IDLE_TIMEOUT_S, awaited_s)
-    elif idle_s is None and awaited_s > IDLE_TIMEOUT_S and target.name != LOCAL_APPLICATION:
+        idle_s = max(_CALL_IDLE_TIMEOUT_S, awaited_s)
+    elif idle_s is None and awaited_s > IDLE_TIMEOUT_S:
         idle_s = awaited_s
     if idle_s is not None:
         fields["idle_timeout"] = duration(idle_s)
@@ -72,6 +72,12 @@ def attempts(
     if policy is not None and policy.hedge_on_per_try_timeout and policy.per_try_timeout_s:
         fields["hedge_policy"] = {"hedge_on_per_try_timeout": True}
     return {**fields, **set_fields(hash_policy=[_hash_policy(one) for one in hash_policies])}
+
+
+def retry_buffer(rule: Rule, targets: Sequence[TargetConfig]) -> Json:
+    """Return the field of a route for a retry buffer that differs from the default, which is also Envoy's."""
+    size_bytes = (rule.retry or targets[0].retry or SAFE_RETRIES).buffer_bytes_max
+    return {} if size_bytes == SAFE_RETRIES.buffer_bytes_max else {"request_body_buffer_limit": size_bytes}
 
 
 def _settings_for(

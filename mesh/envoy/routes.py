@@ -17,7 +17,7 @@ from mesh.envoy.connection_auth import HAS_LOGIN, REJECTIONS
 from mesh.envoy.matchers import header_matcher, route_matches
 from mesh.envoy.proto import added_header, fraction, set_fields
 from mesh.envoy.resources import Json
-from mesh.envoy.route_policies import attempts, filter_settings, resending_to_application
+from mesh.envoy.route_policies import attempts, filter_settings, resending_to_application, retry_buffer
 from mesh.filters.body_limit.envoy import body_limit_settings
 from mesh.filters.client_rate_limit.envoy import client_limit_settings
 from mesh.filters.ext_authz.envoy import rule_settings
@@ -183,13 +183,13 @@ class _Routes:
                 **common,
                 **self._clusters(served, forward.host_rewrite, kind),
                 **attempts(
-                    self._builder, variant, targets, is_grpc=kind == "grpc", is_edge=self._config.http.edge is not None
+                    self._builder, variant, targets, is_grpc=kind == "grpc", is_edge=self._config.has_outside_clients
                 ),
                 **set_fields(request_mirror_policies=list(self._mirrors(rule, kind))),
             }
             if self._to_application and rule.retry is None and kind != "grpc":
                 route["retry_policy"] = resending_to_application()
-            yield _CONDITIONS[kind] | conditions, {"route": route}
+            yield _CONDITIONS[kind] | conditions, {"route": route, **retry_buffer(variant, targets)}
 
     def _kinds(self, names: list[str]) -> tuple[_Kind, ...]:
         """Return the kinds of requests that need routes of their own to these targets, in the order of matching."""

@@ -11,7 +11,6 @@ from mesh.envoy.resources import Json
 from mesh.envoy.telemetry import DENIED_PREFIX, destination_filter, logging_fields, logs_destination
 from mesh.filters.rate_limit.envoy import token_bucket
 from mesh.proxy.failover import SPARE_ATTEMPTS_MAX
-from mesh.proxy.http_exchange import RELAY_IDLE_TIMEOUT_S
 from mesh.proxy.retry import BACKOFF_BASE_S, BACKOFF_MAX_S, CONNECT_ATTEMPTS_MAX
 from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxyconfig.listener import ListenerConfig
@@ -38,14 +37,12 @@ def tcp_filters(builder: Builder, config: ListenerConfig, rule: TcpRule | None =
     ] or [{"name": add_closed_cluster(builder)}]
     pool = targets[0].pool if targets else defaults
     idle_s = defaults.tcp_idle_timeout_s if pool.tcp_idle_timeout_s is None else pool.tcp_idle_timeout_s
-    if idle_s is None and not router.to_application:  # a caller's sidecar applies its own timeout
-        idle_s = 0.0 if targets and targets[0].no_idle_timeout else RELAY_IDLE_TIMEOUT_S
     age_max_s = pool.age_max_s or defaults.age_max_s
     is_sticky = any(policy.kind == "source_ip" for one in targets for policy in one.load_balancing.hash_policies)
     fields = {
         "stat_prefix": stat_prefix(config),
         **({"cluster": clusters[0]["name"]} if len(clusters) == 1 else {"weighted_clusters": {"clusters": clusters}}),
-        "idle_timeout": duration(idle_s or 0),
+        "idle_timeout": duration(idle_s or 0),  # Envoy's default is an hour
         **connection_fields(builder, config),
         **logging_fields(builder, config),
         **({} if router.to_application or config.transparent else _attempts(targets)),

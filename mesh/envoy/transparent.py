@@ -231,7 +231,7 @@ class _Transparent:
         served.setdefault("*", VirtualHost((unknown,), "unknown"))
         router = replace(
             configs[0].router,
-            target=replace(self._listener.router.target, request_timeout_s=0.0),
+            target=self._listener.router.target,
             targets=tuple(targets.values()),
             routes=RouteTable(tuple(served.values())),
             rate_limit=None,

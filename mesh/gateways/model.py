@@ -75,7 +75,7 @@ class Listener(msgspec.Struct, frozen=True):
     ] = {}  # by target, port and port name, unless a policy has TLS
     grpc_backends: frozenset[tuple[str, int, str]] = frozenset()  # likewise; they get HTTP/2
     canary_rules: frozenset[str] = frozenset()  # their second target gets requests only while it has a healthy instance
-    no_default_limits: bool = False  # its backends never get Consul's defaults, as in ingress-nginx
+    unlimited_retries: bool = False  # no default limit applies to its concurrent retries, as in ingress-nginx
 
 
 class Gateway(msgspec.Struct, frozen=True):

@@ -430,8 +430,8 @@ class UpstreamRequest(UpstreamAttempt):
         self.request_ended = False
         self.half_closed = False  # by the caller
         self.is_truncated = False  # it did so within the body, so no application is to blame for the outcome
-        self.replayable = True  # the body so far is within the retry policy's buffer
-        self.borrowed_bytes = 0  # of a larger body, which is retained only in case that it reaches no application
+        self.replayable = True  # the body so far is retained, and within the retry policy's buffer
+        self.borrowed_bytes = 0  # of a large body; one that is not `replayable` moves only if it reached no application
         self.attempts = 0
         self.spare_attempts = 0  # failed connections that do not count as retries; the target sets it
         self.throttle: RetryThrottle | None = None  # likewise, if the request has a retry policy

@@ -48,7 +48,7 @@ class Capacity:
 
     def __init__(self, descriptors: int, memory_bytes: int) -> None:
         self.requests = 0
-        self.retained_bytes = 0  # of large request bodies, which may still have to move to another instance
+        self.retained_bytes = 0  # of large request bodies, which a retry may need
         self.held_bytes = 0  # of large calls that wait for a restarting application
         self.budget = MemoryBudget(0)
         self._loans: dict[object, _Loan] = {}  # oldest first

@@ -9,8 +9,6 @@ TIMEOUT: Final = b"grpc-timeout"
 CONNECT_TIMEOUT: Final = b"connect-timeout-ms"
 EXPECTED_TIMEOUT: Final = b"x-envoy-expected-rq-timeout-ms"
 CONNECT_DIGITS_MAX: Final = 10
-# A stream may be silent for a long time, and a gRPC client uses pings to check that its peer is alive.
-CALL_IDLE_TIMEOUT_S: Final = 3600.0
 DIGITS_MAX: Final = 8
 ROUNDING_S: Final = 0.005  # by which a later hop's deadline may be early
 _UNITS: Final = {0x48: 3600.0, 0x4D: 60.0, 0x53: 1.0, 0x6D: 1e-3, 0x75: 1e-6, 0x6E: 1e-9}

@@ -2,8 +2,8 @@
 
 The module is pure. It uses connections through `Caller` and `Channel`, endpoints through `Target`, and statistics
 through `Dispatcher`. An exchange ends exactly once, with `Dispatcher.finished`, in any order of events (an early
-response, a lost channel, a disconnected caller). It never buffers more of a body than the retry policy's buffer, or the
-part that a filter awaits, plus one read. Only a body that is held or goes to a sidecar may borrow more.
+response, a lost channel, a disconnected caller). It never buffers more of a body than REPLAY_BYTES_MAX, or the
+part that a filter awaits, plus one read. For more, a retry or a hold must borrow the memory from the worker.
 
 `mesh.proxy.exchange_states` has its states, and `mesh.proxy.attempts` its upstream half. `mesh.filters.mirror` handles
 mirrored requests, and `mesh.filters.forwarding` buffers whole bodies.
@@ -39,7 +39,7 @@ from mesh.proxy.exchange_states import (
     ROUTED,
     UPLOADING,
 )
-from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, EXPECTED_TIMEOUT, deadline_s, read_timeout_ms, with_time_left
+from mesh.proxy.grpc_call import deadline_s, with_time_left
 from mesh.proxy.grpc_status import PERMISSION_DENIED, RESOURCE_EXHAUSTED, ends_with_status, grpc_response, is_grpc
 from mesh.proxy.interfaces import Attempt, Caller, Channel, Clock, Timer
 from mesh.proxy.relay import Relay
@@ -59,7 +59,7 @@ from mesh.proxy.replies import (
     UNSENDABLE_RESPONSE,
     Reply,
 )
-from mesh.proxy.retry import SAFE_RULES, FailureKind, RetryRules
+from mesh.proxy.retry import REPLAY_BYTES_MAX, SAFE_RULES, FailureKind, RetryRules
 from mesh.proxy.route_matching import Route, RouteTarget
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, TargetConfig
 from mesh.proxy.sidecar_errors import (
@@ -75,10 +75,10 @@ from mesh.proxy.sidecar_errors import (
 _NEVER: Final = float("inf")
 HALF_CLOSE_S: Final = 0.05  # after a request; a client that gives up waits longer before it closes
 LATE: Final = 0.99  # forward a reduced deadline once less than this fraction of a call's time is left
-RELAY_IDLE_TIMEOUT_S: Final = 3600.0  # the default idle timeout after an upgrade
 # How much of a body is retained, and for how long it may grow, in case that a sidecar cannot reach its application.
 UNCONFIRMED_BYTES_MAX: Final = 4 * 1024 * 1024
 UNCONFIRMED_S: Final = 2.0
+_JOINED_BYTES_MAX: Final = 4096  # smaller parts of a large body are joined, or their overhead would exceed the loan
 
 # The details of requests without a target.
 _NOWHERE: Final = frozenset(
@@ -162,8 +162,8 @@ class Plan:
 
     __slots__ = (
         "answer", "body_bytes_max", "call_s", "chosen", "delay_s", "dialed", "dress", "endpoint", "error_pages",
-        "filter_body", "forwarder", "idle_is_set", "idle_s", "mirrors", "no_idle_timeout", "request_timeout_s", "retry",
-        "route", "target", "until_head",
+        "filter_body", "forwarder", "idle_is_default", "idle_s", "mirrors", "request_timeout_s", "retry", "route",
+        "target", "until_head",
     )  # fmt: skip
 
     def __init__(
@@ -174,7 +174,7 @@ class Plan:
         chosen: RouteTarget | None = None,
         retry: RetryRules = SAFE_RULES,
         request_timeout_s: float = 0.0,
-        idle_s: float = IDLE_TIMEOUT_S,
+        idle_s: float = 0.0,
         dress: "ResponseFilter | None" = None,
         answer: Reply | None = None,
         delay_s: float = 0.0,
@@ -185,7 +185,7 @@ class Plan:
         self.chosen = chosen
         self.retry = retry
         self.request_timeout_s = request_timeout_s
-        self.idle_s = idle_s
+        self.idle_s = idle_s or max(IDLE_TIMEOUT_S, request_timeout_s)  # limits the proxy's own work, such as a mirror
         self.dress = dress
         self.answer = answer
         self.delay_s = delay_s
@@ -198,21 +198,21 @@ class Plan:
         self.forwarder: Forwarder | None = None
         self.endpoint: object | None = None
         self.dialed = ""
-        self.idle_is_set = idle_s != IDLE_TIMEOUT_S  # otherwise streams and WebSockets get a longer default
-        self.no_idle_timeout = False  # the default one ends only a request that waits for a gateway's client
+        self.idle_is_default = False  # the idle timeout ends only a request that waits for its client
 
-    def set_default_timeouts(self, target: TargetConfig, *, is_edge: bool) -> None:
-        """Apply a target's timeouts. An idle timeout that is set stays."""
+    def set_default_timeouts(self, target: TargetConfig) -> None:
+        """Apply a target's request timeout."""
         self.request_timeout_s, self.until_head = target.request_timeout_s, target.until_head
-        if not self.idle_is_set:
-            self.no_idle_timeout = target.no_idle_timeout
-            self.idle_s = _NEVER if target.no_idle_timeout and not is_edge else IDLE_TIMEOUT_S
+
+    def set_default_idle_timeout(self, *, has_outside_clients: bool) -> None:
+        """Apply the default, which only protects a proxy from clients outside the mesh that stall."""
+        self.idle_s = IDLE_TIMEOUT_S if has_outside_clients else _NEVER
+        self.idle_is_default = True
 
     def set_idle_timeout(self, seconds: float) -> None:
         """Replace the default idle timeout. 0 disables the timeout."""
-        self.idle_s = seconds or float("inf")
-        self.idle_is_set = True
-        self.no_idle_timeout = False
+        self.idle_s = seconds or _NEVER
+        self.idle_is_default = False
 
     def copy(self) -> "Plan":
         """Return a copy, which may be modified until it is shared."""
@@ -229,30 +229,21 @@ class Plan:
         copied.forwarder = self.forwarder
         copied.endpoint = self.endpoint
         copied.dialed = self.dialed
-        copied.idle_is_set = self.idle_is_set
-        copied.no_idle_timeout = self.no_idle_timeout
+        copied.idle_is_default = self.idle_is_default
         return copied
-
-
-def awaited_s(plan: Plan, request: RequestHead) -> float:
-    """Return the timeout of this proxy or of the calling one, to which the default idle timeout is raised, or 0."""
-    if plan.idle_is_set:
-        return 0.0
-    callers_s = read_timeout_ms(request.header(EXPECTED_TIMEOUT) or b"")
-    return max(plan.request_timeout_s, plan.retry.per_try_timeout_s, callers_s)
 
 
 def plan_of_call(plan: Plan, request: RequestHead) -> Plan:
     """Return the plan for a gRPC call. Only an explicitly configured route timeout caps the caller's deadline."""
     requested_s = deadline_s(request)
-    if not requested_s and not plan.until_head and (plan.idle_is_set or plan.idle_s == _NEVER):
+    if not requested_s and not plan.until_head and (not plan.idle_is_default or plan.idle_s == _NEVER):
         return plan
     plan = plan.copy()
     if plan.until_head:
         plan.request_timeout_s = 0.0
         plan.until_head = False
-    if not plan.idle_is_set:
-        plan.idle_s = _NEVER if plan.no_idle_timeout else max(CALL_IDLE_TIMEOUT_S, plan.request_timeout_s)
+    if plan.idle_is_default:
+        plan.idle_s = _NEVER
     if requested_s:
         plan.call_s = min(requested_s, plan.request_timeout_s) if plan.request_timeout_s else requested_s
         plan.request_timeout_s = 0.0
@@ -490,7 +481,7 @@ class Exchange(UpstreamRequest):
     def _retain(self, data: bytes) -> None:
         self._retained.append(data)
         self._retained_bytes += len(data)
-        is_full = self._retained_bytes > self.plan.retry.policy.buffer_bytes_max
+        is_full = self._exceeds_own_buffer()
         must_wait = is_full and self.channel is None and self.on_body is None
         if must_wait and not self._held and self._retained_bytes >= self.awaited_bytes:
             self._held = True
@@ -632,11 +623,8 @@ class Exchange(UpstreamRequest):
         now = self.dispatcher.reactor.now
         if now >= self.request_deadline:
             self.timed_out(TIMED_OUT)
-        elif self.plan.no_idle_timeout and (self.request_ended or self._held) and not self.near.write_blocked:
+        elif self.plan.idle_is_default and (self.request_ended or self._held) and not self.near.write_blocked:
             self.near.set_deadline(min(self.request_deadline, now + self.idle_s))
-        elif self.request_ended and (longer_s := awaited_s(self.plan, self.request)) > self.idle_s:
-            self.near.set_deadline(min(self.request_deadline, now + longer_s - self.idle_s))
-            self.idle_s = longer_s
         elif not self._retries_after_idle_timeout():
             self.timed_out(RESPONSE_IDLE if self.request_ended else REQUEST_IDLE)
 
@@ -996,18 +984,34 @@ class Exchange(UpstreamRequest):
     def request_trailers(self) -> Headers:
         return self._request_trailers
 
+    def _exceeds_own_buffer(self) -> bool:
+        """Return whether the retained body needs more than the memory that every request may use."""
+        size_bytes = self._retained_bytes
+        return size_bytes > REPLAY_BYTES_MAX or size_bytes > self.plan.retry.policy.buffer_bytes_max
+
     def _limit_retained(self) -> None:
-        """Discard a body that has been sent and exceeds the policy's buffer, unless the worker lends the memory."""
-        if self._retained_bytes <= self.plan.retry.policy.buffer_bytes_max:
+        """Discard a large body that has been sent, unless another attempt may need it and the worker lends the memory.
+
+        Without a policy, a stream is retained only briefly, because it would keep its loan for as long as it is open.
+        """
+        if not self._exceeds_own_buffer() or self._retained_bytes == self.borrowed_bytes:
             return
-        capacity, more_bytes = self._capacity, self._retained_bytes - self.borrowed_bytes
-        is_unconfirmed = self.to_sidecar and self.state == FORWARDING and self.clock.now < self.sent_at + UNCONFIRMED_S
-        is_wanted = is_unconfirmed and self._retained_bytes <= UNCONFIRMED_BYTES_MAX
-        if is_wanted and capacity is not None and capacity.may_retain(more_bytes):
-            capacity.retained_bytes += more_bytes
-            self.borrowed_bytes, self.replayable = self._retained_bytes, False
-        else:
+        rules, size_bytes, length = self.plan.retry, self._retained_bytes, self.request.content_length
+        is_recent = self.clock.now < self.sent_at + UNCONFIRMED_S
+        is_stream = length is None and not is_recent and rules is SAFE_RULES
+        fits_policy = max(size_bytes, length or 0) <= rules.policy.buffer_bytes_max and not is_stream
+        is_unconfirmed = self.to_sidecar and is_recent and size_bytes <= UNCONFIRMED_BYTES_MAX
+        is_wanted = self.state == FORWARDING and (fits_policy or is_unconfirmed)
+        capacity, more_bytes = self._capacity, size_bytes - self.borrowed_bytes
+        if not (is_wanted and capacity is not None and capacity.may_retain(more_bytes)):
             self.drop_retained()
+            return
+        capacity.retained_bytes += more_bytes
+        self.borrowed_bytes, self.replayable = size_bytes, self.replayable and fits_policy
+        parts = self._retained
+        if len(parts) > 1 and len(parts[-2]) + len(parts[-1]) <= _JOINED_BYTES_MAX:
+            last = parts.pop()
+            parts[-1] = parts[-1] + last
 
     def drop_retained(self) -> None:
         """Discard the buffered body, which will not be sent again."""
@@ -1082,8 +1086,8 @@ class Exchange(UpstreamRequest):
         self._set_state(RELAYING)
         caller.write(data)
         self.request_deadline = _NEVER
-        if not self.plan.idle_is_set:
-            self.idle_s = _NEVER if self.plan.no_idle_timeout else RELAY_IDLE_TIMEOUT_S
+        if self.plan.idle_is_default:
+            self.idle_s = _NEVER
         relay = self._relay = Relay(caller, channel)
         self._gave_up = False
         caller.relay_begins(relay)

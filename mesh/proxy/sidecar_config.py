@@ -40,7 +40,6 @@ SidecarProtocol = Literal["tcp", "http"]
 
 CONNECT_TIMEOUT_S = 5.0  # Envoy's and Consul's default, TLS handshake included
 BUSY_WAIT_S: Final = 127.0  # for a busy instance that has no alternative: as long as Linux tries to connect
-REQUEST_TIMEOUT_S = 15.0  # Envoy's route timeout: from the end of the request to the end of the response; 0 = none
 IDLE_TIMEOUT_S: Final = 300.0  # Envoy's stream idle timeout: no bytes in either direction of an active exchange
 LISTENER_CONNECTIONS_MAX = 8192
 CONNECTIONS_MAX = 1024  # Envoy's circuit breaker defaults
@@ -189,7 +188,7 @@ class TargetConfig(msgspec.Struct, frozen=True):
     datacenter: str = ""
     sni: str = ""
     connect_timeout_s: float = CONNECT_TIMEOUT_S
-    request_timeout_s: float = REQUEST_TIMEOUT_S
+    request_timeout_s: float = 0.0  # from the end of the request to the end of the response; 0: none
     limits: LimitsConfig = LimitsConfig()
     load_balancing: LoadBalancing = LoadBalancing()
     outlier: OutlierDetection | None = None
@@ -199,7 +198,7 @@ class TargetConfig(msgspec.Struct, frozen=True):
     pool: PoolPolicy = PoolPolicy()
     plain: bool = False
     http2: Http2Use = "never"
-    until_head: bool = False  # the request timeout is the default, and ends when the response begins
+    until_head: bool = False  # the request timeout is `response_timeout_ms`, and ends when the response begins
     port_name: str = ""  # the port of the service that its sidecars must confirm; empty: their default port
     expected_namespaces: tuple[str, ...] = ()  # a server's verified namespace must be one of these; empty: any
     unavailable_status: int = 503  # of requests while the target has no endpoints
@@ -213,8 +212,6 @@ class TargetConfig(msgspec.Struct, frozen=True):
     # Announce HTTP in the handshake, for sidecars that detect protocols or deny a gateway.
     detects: bool = False
     preserves_source_ip: bool = False  # as in `InboundListener`
-    # Requests and TCP connections have only an idle timeout that is configured.
-    no_idle_timeout: bool = False
     # A gateway's backend with sidecars and the protocol `auto`; see `HttpConfig`.
     verbatim: bool = False
     # The caller's settings declare HTTP, but the service's sidecars relay TCP.

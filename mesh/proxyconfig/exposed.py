@@ -1,6 +1,7 @@
 """Rendering of the listeners for exposed paths and health checks, which reach the application without mTLS."""
 
 from collections.abc import Iterator
+from typing import Final
 
 from mesh.model.catalog import ExposedPath, Proxy
 from mesh.model.match import PathMatch, RouteMatch
@@ -13,7 +14,12 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxyconfig.endpoints import LOOPBACK, ip_address
 from mesh.proxyconfig.inbound import public_address
 from mesh.proxyconfig.inputs import SidecarInputs
+from mesh.traffic.policy import PoolPolicy
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
+
+# Anyone can call these listeners, so they keep Envoy's timeouts and limits.
+_REQUEST_TIMEOUT_S: Final = 15.0
+_RELAYED: Final = PoolPolicy(tcp_idle_timeout_s=3600.0)
 
 
 def exposed_listeners(facts: SidecarInputs, proxy: Proxy, warnings: list[str]) -> Iterator[OutboundListener]:
@@ -52,7 +58,13 @@ def _exposed_listener(
     return OutboundListener(
         *bind,
         target=TargetConfig(
-            name, (), (EndpointConfig(EXPOSED_ENDPOINT, *local),), plain=True, http2="always" if http2 else "never"
+            name,
+            (),
+            (EndpointConfig(EXPOSED_ENDPOINT, *local),),
+            request_timeout_s=_REQUEST_TIMEOUT_S,
+            pool=PoolPolicy() if path else _RELAYED,
+            plain=True,
+            http2="always" if http2 else "never",
         ),
         protocol="http" if path else "tcp",
         routes=RouteTable((VirtualHost((only,)),)) if path else RouteTable(),

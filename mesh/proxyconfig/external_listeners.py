@@ -122,7 +122,7 @@ class ExternalListeners:
         return OutboundListener(
             bind_address=address,
             bind_port=port,
-            target=TargetConfig(PASSTHROUGH, (), limits=NO_LIMITS, pool=pool, plain=True, no_idle_timeout=True),
+            target=TargetConfig(PASSTHROUGH, (), limits=NO_LIMITS, pool=pool, plain=True),
             connections_max=NO_LIMIT,
             role="transparent",
             mesh_only=mesh_only,
@@ -231,7 +231,7 @@ def _routing_by_host(first: OutboundListener, wildcards: Mapping[str, OutboundLi
     """Return the listener for a port's HTTP/2 clients. Only their requests show whether they call a wildcard's host."""
     dialed = DynamicHosts("*", first.bind_port, follows_dialed=True, owns_addresses=True)
     direct = TargetConfig(PASSTHROUGH, (), limits=NO_LIMITS, plain=True, http2="always", dynamic=dialed)
-    targets = {PASSTHROUGH: replace(direct, request_timeout_s=0.0, no_idle_timeout=True)}
+    targets = {PASSTHROUGH: direct}
     hosts = [VirtualHost((forward_all(PASSTHROUGH),), "other"), *first.routes.hosts[1:]]
     for name, listener in wildcards.items():
         general, *_denied = listener.routes.hosts or (VirtualHost((forward_all(listener.target.name),)),)

@@ -296,7 +296,7 @@ def _routes(name: str, group: Group, former: _Routes | None, shifts: Mapping[str
     hosts = {one.domains: routed_host(one, known.get(one.domains), shifts) for one in given}
     tcp, used = routed_connections(shifted_tcp_rules(first.listener.tcp_routes, shifts))
     options = TargetOptions(first.listener.protocol in ("http", "https"), first.gateway.missing_status, None)
-    options = options._replace(no_default_limits=all(one.listener.no_default_limits for one in group.members))
+    options = options._replace(unlimited_retries=all(one.listener.unlimited_retries for one in group.members))
     backends = dict.fromkeys([*used, *[backend for one in hosts.values() for backend in one.backends]], options)
     for gateway, listener in group.members:
         for backend in backends if listener.policies else ():

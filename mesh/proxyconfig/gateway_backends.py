@@ -151,7 +151,7 @@ class TargetOptions(NamedTuple):
     policy: TargetPolicy | None
     is_grpc: bool = False  # use HTTP/2, whichever protocol the service declares
     tls: BackendTls | None = None  # unless a policy has TLS for the backend
-    no_default_limits: bool = False
+    unlimited_retries: bool = False
 
 
 class _Rendered(NamedTuple):
@@ -269,8 +269,8 @@ class GatewayTargets:
         if options.tls is not None and not originates(chain, chain.target):
             chain = replace(chain, backend_tls=(options.tls,))
         here, settings = self._settings
-        if options.no_default_limits:
-            here = dataclasses.replace(here, no_default_limits=True)
+        if options.unlimited_retries:
+            here = dataclasses.replace(here, unlimited_retries=True)
         known = UpstreamInputs(
             chain,
             {service: instances_of(service) for service in services},

@@ -25,7 +25,6 @@ from mesh.model.ports import AUTO, PORTS_MAX, application_ports, are_peers, is_n
 from mesh.model.workload_ports import ANY_PORT, direct_port_name, direct_port_number, served_workload_ports
 from mesh.proxy.neighbour_sources import OTHER_CALLERS, OTHER_FAMILY, local_key
 from mesh.proxy.sidecar_config import (
-    LISTENER_CONNECTIONS_MAX,
     LOCAL_APPLICATION,
     NO_LIMIT,
     InboundListener,
@@ -165,9 +164,6 @@ def _port_listener(
         protocol = "http"
     warnings.extend(rule_problems(rules, http=protocol == "http", service=proxy.destination_service_name))
     rules, audit = enforcing_providers(rules, audit=audit)
-    idle_s, connections_max = seconds(settings.local_idle_timeout_ms), LISTENER_CONNECTIONS_MAX
-    if detects or settings.protocol.lower() == AUTO:  # no limit that nobody set
-        idle_s, connections_max = idle_s or 0.0, NO_LIMIT
     if (requests_max := inputs.workload.requests_max) is None:
         requests_max = settings.max_inbound_requests
     listener = InboundListener(
@@ -191,10 +187,10 @@ def _port_listener(
         connect_timeout_s=settings.local_connect_timeout_ms / 1000,
         waits_if_busy=ProxySettings.local_connect_timeout_ms not in settings,
         request_timeout_s=settings.local_request_timeout_ms / 1000,
-        idle_timeout_s=idle_s,
+        idle_timeout_s=seconds(settings.local_idle_timeout_ms) or 0.0,
         preserves_source_ip=_preserves_source_ip(proxy, warnings),
         neighbour_sources=(*_neighbour_sources(inputs, settings, local_address), *_workload_sources(inputs, proxy)),
-        connections_max=inputs.workload.connections_max.value or settings.max_inbound_connections or connections_max,
+        connections_max=inputs.workload.connections_max.value or settings.max_inbound_connections or NO_LIMIT,
         requests_max=requests_max,
         **_rate_limits(inputs.service_defaults, warnings),
     )

@@ -12,7 +12,7 @@ from mesh.effective.workload import WorkloadConfig
 from mesh.filters.ext_authz import ExtAuthzProvider
 from mesh.jwt.rules import KeySource
 from mesh.model.ca import CaRoots
-from mesh.model.catalog import GATEWAY_KINDS, VIRTUAL_NETWORK, Service, VirtualIp
+from mesh.model.catalog import VIRTUAL_NETWORK, Service, VirtualIp
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention, is_audit
@@ -189,7 +189,6 @@ class SidecarInputs:
             instance_locality(self.service, self.host.locality),
             self.service.meta.get(NODE_KEY, ""),
             seconds(self.service.proxy_settings.response_timeout_ms),
-            is_gateway=self.service.kind in GATEWAY_KINDS,
             avoids_unhealthy=self.service.proxy_settings.avoid_unhealthy_instances,
             moves_dialed_calls=self.service.proxy_settings.move_dialed_calls,
             hold_ms=(settings.hold_requests_ms, settings.hold_connections_ms),

@@ -42,6 +42,7 @@ from mesh.proxy.sidecar_config import (
     SniRouting,
     TargetConfig,
     TerminatedTls,
+    is_exposed,
 )
 from mesh.proxy.tap import Direction
 from mesh.proxy_settings import ClientCertField, ForwardClientCert
@@ -219,6 +220,11 @@ class ListenerConfig(msgspec.Struct, frozen=True):
         return "" if self.tls is None else self.tls.port_name
 
     @property
+    def has_outside_clients(self) -> bool:
+        """True for an edge gateway and an exposed path, which end the requests of clients that stall."""
+        return self.http.edge is not None or is_exposed(self.router.target)
+
+    @property
     def is_permissive(self) -> bool:
         """True if the listener accepts both mTLS and plaintext."""
         return self.tls is not None and self.tls.mode == "permissive"
@@ -353,7 +359,7 @@ def _inbound(sidecar: SidecarConfig, listener: InboundListener) -> ListenerConfi
             listener.bind_port,
             routes=listener.routes,
             rate_limit=listener.rate_limit if listener.protocol == "http" else None,  # Consul limits requests only
-            idle_timeout_s=listener.idle_timeout_s,
+            idle_timeout_s=listener.idle_timeout_s or 0.0,
             to_application=True,
             dialed_instance=application.endpoints[0].id,
             filter_targets=sidecar.filter_targets if listener.protocol == "http" else (),

@@ -83,7 +83,6 @@ _RELAY: Final = TargetConfig(
     limits=NO_LIMITS,
     load_balancing=LoadBalancing(panic_threshold=0.0),
     plain=True,
-    no_idle_timeout=True,
 )
 # The health of remote addresses is outdated while the link is cut, so failed connections decide. If all have failed,
 # all are tried.
@@ -171,8 +170,6 @@ class MeshGatewayRenderer:
         hops = () if facts.is_users_only else _hops(facts)
         targets += (replace(one, connect_timeout_s=relay.connect_timeout_s, pool=relay.pool) for one in hops)
         chain = FilterChain(CHAIN_NAME, "tcp", targets=tuple(targets), sni_routing=self._routing(facts, warnings))
-        # The sidecars at both ends have the idle timeout. A default here would cut a longer one short.
-        defaults = replace(defaults, tcp_idle_timeout_s=defaults.tcp_idle_timeout_s or 0.0)
         listeners = _listeners(own, chain, warnings, is_users_only=facts.is_users_only)
         return replace(config, gateway=listeners, connection_defaults=defaults)
 

@@ -29,7 +29,6 @@ from mesh.traffic.ports import Port, TlsPolicy, policy_at, tls_of
 from mesh.traffic.service_resources import parse_service, service_label
 
 # For each external host, and for all other connections that leave the mesh together.
-CONNECTIONS_MAX = 8192
 # The application's own keepalives end at the sidecar, so the sidecar has to keep firewall and NAT entries open. These
 # expire after about 4 minutes at the earliest.
 KEEPALIVE_S = 60.0
@@ -180,12 +179,11 @@ class OffMesh:
             return replace(base, service=display_name(base.service))
         policy, tls, egress = self._policy(at_port), self.tls(at_port), self._egress
         has_localities = any(one.locality for one in host.places)
-        connections_max = policy.limits.connections_max or (NO_LIMIT if base.no_idle_timeout else CONNECTIONS_MAX)
         base = replace(
             base,
             service=host.name,
             request_timeout_s=0.0,
-            limits=replace(base.limits, connections_max=connections_max),
+            limits=replace(base.limits, connections_max=policy.limits.connections_max or NO_LIMIT),
             load_balancing=policy.load_balancing or LoadBalancing(locality="prefer" if has_localities else "ignore"),
             outlier=policy.outlier,
             pool=replace(base.pool, keepalive_s=base.pool.keepalive_s or KEEPALIVE_S),

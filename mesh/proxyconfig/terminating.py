@@ -46,7 +46,7 @@ from mesh.resources.names import labels_of
 from mesh.traffic.credentials import Credential, CredentialRef
 from mesh.traffic.entries.gateways import LinkedService, TerminatingEntry
 from mesh.traffic.gateways import external_services
-from mesh.traffic.policy import LoadBalancing, PoolPolicy
+from mesh.traffic.policy import LoadBalancing, PoolPolicy, Timeouts
 from mesh.traffic.resolver import load_balancing_of
 from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import Subset
@@ -249,7 +249,8 @@ class _Chains:
             for host, group in by_host.items()
         )
         rules = [rule for host in inbound.routes.hosts for rule in host.rules] or [Rule(Forward(()))]
-        host = VirtualHost(tuple(replace(rule, action=Forward(weighted)) for rule in rules), name)
+        timeouts = Timeouts(idle_s=inbound.idle_timeout_s or None)
+        host = VirtualHost(tuple(replace(rule, action=Forward(weighted), timeouts=timeouts) for rule in rules), name)
         return FilterChain(
             name,
             inbound.protocol,
@@ -299,7 +300,6 @@ class _Chains:
             plain=True,
             tls=tls,
             http2="always" if inbound.local_http2 else "never",
-            no_idle_timeout=inbound.idle_timeout_s == 0.0,
         )
 
 

@@ -108,8 +108,7 @@ class CallerContext:
     locality: str = ""
     kubernetes_node: str = ""
     response_timeout_s: float | None = None  # the proxy's setting
-    is_gateway: bool = False
-    no_default_limits: bool = False  # not even on retries
+    unlimited_retries: bool = False
     avoids_unhealthy: bool = False  # the proxy's setting
     pod_network: str = ""  # see `mesh.model.node_ports`
     own_host: OwnHost | None = None
@@ -400,7 +399,7 @@ class UpstreamRender:
         if here.cut_off_node is not None and is_outdated:
             has_others = has_healthy(distribution, here.locality, endpoints)
             endpoints = tuple(as_outdated(endpoints, here.cut_off_node, has_others=has_others))
-        has_own_budget = policy.retry_budget or policy.limits.retries_max or here.no_default_limits
+        has_own_budget = policy.retry_budget or policy.limits.retries_max or here.unlimited_retries
         return TargetConfig(
             name=at_port.name,
             port_name="" if port.is_default else port.name,
@@ -430,7 +429,6 @@ class UpstreamRender:
             pool=policy.pool,
             http2="always" if needs_http2(protocol) else "upgrade" if policy.http2 and not detects else "never",
             detects=detects,
-            no_idle_timeout=True,
             is_relayed=may_carry_http(protocol) and not may_carry_http(self.ports.protocol(port)),
             is_outdated=is_outdated,
             role=role,
@@ -599,7 +597,7 @@ def _is_named_by(target: ChainTarget, instances: Instances) -> bool:
 
 def _unlimited(here: CallerContext) -> LimitsConfig:
     """Return the limits of a target that sets none. As in nginx, all requests of an Ingress may be retried."""
-    return replace(NO_LIMITS, retries_max=NO_LIMIT) if here.no_default_limits else NO_LIMITS
+    return replace(NO_LIMITS, retries_max=NO_LIMIT) if here.unlimited_retries else NO_LIMITS
 
 
 def _limits(wanted: Limits, standard: LimitsConfig) -> LimitsConfig:

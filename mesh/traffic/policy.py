@@ -65,7 +65,7 @@ class RetryPolicy(msgspec.Struct, frozen=True):
     backoff_max_s: float = 0.25
     honor_retry_after: bool = False
     skip_tried: bool = True  # retries prefer endpoints that have not been tried
-    buffer_bytes_max: int = 64 * 1024  # requests with larger bodies are not retried (Linkerd's default; Envoy: 1 MiB)
+    buffer_bytes_max: int = 1024 * 1024  # requests with larger bodies are not retried (Envoy's default)
     hedge_on_per_try_timeout: bool = False
     backoff_min_s: float = 0.0
 

@@ -345,7 +345,7 @@ class Http2Session(Session):
     def __init__(self, accepted: HttpAccepted, path_policy: PathPolicy) -> None:
         self.accepted = accepted
         # Another sidecar opens more connections, but most applications would queue their further calls.
-        is_unlimited = accepted.verbatim and accepted.tls is None
+        is_unlimited = accepted.tls is None
         streams_max = accepted.reactor.capacity.requests_max if is_unlimited else STREAMS_MAX
         # In practice, only other sidecars send frames above the default size.
         is_edge = accepted.acceptor.is_edge

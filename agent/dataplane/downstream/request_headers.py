@@ -109,7 +109,8 @@ class RequestHeaders:
         is_call = request.http2 and is_grpc(request)
         if not is_call and has_deadline:
             is_call = deadline_s(request) > 0.0
-        if self._adds_expected_timeout or plan.request_timeout_s > IDLE_TIMEOUT_S:  # see `awaited_s`
+        # A sidecar of PREVIOUS raises its default idle timeout to the value of this header.
+        if self._adds_expected_timeout or plan.request_timeout_s > IDLE_TIMEOUT_S:
             expected_s = plan.request_timeout_s
             if plan.until_head and is_call:
                 expected_s = 0.0  # the default timeout does not apply to these calls; see `plan_of_call`

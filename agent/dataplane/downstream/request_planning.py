@@ -261,7 +261,7 @@ class Routing:
             else:
                 plan.target = target
                 plan.retry = target.retry if route.retry is None else route.retry
-                plan.set_default_timeouts(target.config, is_edge=self.router.edge)
+                plan.set_default_timeouts(target.config)
         if route.request_s is not None and not (route.rule.has_default_timeout and _keeps_mesh_timeout(plan, route)):
             plan.request_timeout_s = route.request_s
             plan.until_head = False

@@ -265,7 +265,8 @@ class HttpRouter(ListenerRouter):
             else None
         )
         self._default_plan = Plan(self.target, retry=self.target.retry, dress=response_filter)
-        self._default_plan.set_default_timeouts(router.target, is_edge=config.http.edge is not None)
+        self._default_plan.set_default_timeouts(router.target)
+        self._default_plan.set_default_idle_timeout(has_outside_clients=config.has_outside_clients)
         if router.idle_timeout_s is not None:
             self._default_plan.set_idle_timeout(router.idle_timeout_s)
         if config.http.edge is not None:

@@ -46,7 +46,6 @@ from mesh.traffic_metrics.instances import RESET
 
 _LOG = logging.getLogger("mesh.dataplane")
 
-IDLE_TIMEOUT_S = 3600.0  # no byte either way: Envoy's TCP proxy default
 BUSY_S = 1.0  # covers the pauses within a transaction
 ROLE_MOVED = "role_moved"
 _LATENCY_S_MIN = 0.001  # otherwise an instance in this worker would seem infinitely fast
@@ -497,10 +496,6 @@ class TcpAccepted(Accepted):
     def _set_timeouts(self) -> None:
         policy, defaults = self.target.pool_policy, self.acceptor.connection_defaults
         idle_s = defaults.tcp_idle_timeout_s if policy.tcp_idle_timeout_s is None else policy.tcp_idle_timeout_s
-        if idle_s is None:
-            # The caller's sidecar has the upstream's idle timeout. A default here would cut a longer one short.
-            has_default = self.tls is None or not self.target.is_local
-            idle_s = IDLE_TIMEOUT_S if has_default and not self.target.config.no_idle_timeout else 0.0
         self._idle_s = idle_s or NEVER
         self._ends_at = self._started_at + (policy.age_max_s or defaults.age_max_s or NEVER)
         self.set_deadline(min(self.reactor.now + self._idle_s, self._ends_at))

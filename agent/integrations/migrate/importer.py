@@ -20,7 +20,7 @@ from agent.integrations.migrate.source import (
 )
 from agent.integrations.migrate.spool import Spool, open_spool
 from agent.integrations.migrate.target import write_items
-from agent.integrations.migrate.target.entries import restricts_calls
+from agent.integrations.migrate.target.entries import restricts_calls, timeout_entries
 from mesh.errors import MeshError, Refused
 from mesh.migrate.consul.bindings import BOUND_KINDS, may_restrict_logins, unsafe_methods
 from mesh.migrate.consul.identities import has_merged_scopes
@@ -28,6 +28,7 @@ from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result, shown
 from mesh.migrate.consul.objects import dependencies
 from mesh.migrate.consul.report import EXAMPLES_MAX, LABELS, Tally
 from mesh.migrate.consul.snapshot import SnapshotReader
+from mesh.migrate.consul.timeouts import with_default_timeouts
 
 Progress = Callable[[str, int, int], None]
 """A callback with the current activity, the number of objects done, and their total (0 if it is unknown)."""
@@ -114,9 +115,16 @@ class Import:
         require_readable(self._mesh)
 
     def _spool_items(self, spool: Spool, items: Iterator[Item]) -> None:
+        entries: list[Item] = []
         for item in items:
-            spool.add(item)
-            self._progress("Reading", spool.counts.total(), 0)
+            if item.kind == "entry":
+                entries.append(item)
+            else:
+                spool.add(item)
+            self._progress("Reading", spool.counts.total() + len(entries), 0)
+        if entries and "entry" in spool.kinds:
+            for item in with_default_timeouts(entries, timeout_entries(self._mesh)):
+                spool.add(item)
 
     def _read_again(self, consul: Cluster, first: Spool, spool: Spool) -> None:
         """Read a running Consul's current state. Unchanged ACLs are reused, since each token may take a request."""

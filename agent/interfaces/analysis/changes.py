@@ -20,22 +20,13 @@ from mesh.model.intention import WILDCARD
 from mesh.model.match import RouteMatch
 from mesh.model.peering import EXPORTS_KIND, EXPORTS_NAME, exports_by_peer
 from mesh.model.permission import HOST, METHOD, PATH, PORT, REMOTE_IP, SOURCE_IP, ValueList
-from mesh.model.ports import AUTO
 from mesh.names import fold
 from mesh.proxy.description import describe_action, describe_extras, describe_match, describe_tcp_action
-from mesh.proxy.http_exchange import RELAY_IDLE_TIMEOUT_S
-from mesh.proxy.sidecar_config import (
-    CONNECTIONS_MAX,
-    IDLE_TIMEOUT_S,
-    LISTENER_CONNECTIONS_MAX,
-    REQUEST_TIMEOUT_S,
-    REQUESTS_MAX,
-)
 from mesh.proxy_settings import ProxySettings
 from mesh.resources.istio.authorization import AccessPolicy
 from mesh.resources.names import DEFAULT_NAMESPACE
 from mesh.traffic.chain import Chain, compile_chain
-from mesh.traffic.effective import general_settings, is_http_like
+from mesh.traffic.effective import general_settings
 from mesh.traffic.external_hosts import display_name
 from mesh.traffic.route import Forward, SideTarget, WeightedTarget
 from mesh.traffic.service_resources import parse_service, service_label
@@ -103,9 +94,6 @@ def _describe_service(service: str, config: EffectiveConfig, datacenter: str) ->
         yield f"invalid configuration: {error}"
         return
     yield f"protocol {chain.protocol}"
-    yield from _describe_defaults(
-        chain.protocol, _general_settings(config), has_timeout=bool(chain.target.request_timeout_s)
-    )
     rules = [rule for host in chain.routes.hosts for rule in host.rules]
     for rule in rules:
         everything = "every other request" if len(rules) > 1 else "every request"
@@ -127,23 +115,6 @@ def _general_settings(config: EffectiveConfig) -> ProxySettings:
     """Return the mesh-wide settings, with the protocol `tcp`, which `general_settings` leaves out."""
     settings = {key: setting.value for key, setting in general_settings(config.entries).items()}
     return ProxySettings({ProxySettings.protocol.key: "tcp", **settings})
-
-
-def _describe_defaults(protocol: str, general: ProxySettings, *, has_timeout: bool = False) -> Iterator[str]:
-    """Describe the timeouts and limits that any protocol but `auto` brings with it."""
-    if protocol == AUTO:
-        return
-    if is_http_like(protocol):
-        if not has_timeout and general.response_timeout_ms is None:
-            yield f"by default, a response must begin within {REQUEST_TIMEOUT_S:g}s"
-        yield (
-            f"by default, a request may be idle for {IDLE_TIMEOUT_S:g}s, and a gRPC call or a WebSocket for "
-            f"{RELAY_IDLE_TIMEOUT_S:g}s"
-        )
-        yield f"by default, a caller may have {REQUESTS_MAX} requests in flight"
-    elif general.tcp_idle_timeout_ms is None:
-        yield f"by default, a connection may be idle for {RELAY_IDLE_TIMEOUT_S:g}s"
-    yield f"by default, a caller may have {CONNECTIONS_MAX} connections, and an instance {LISTENER_CONNECTIONS_MAX}"
 
 
 def _describe_remote_targets(chain: Chain) -> Iterator[str]:
@@ -187,7 +158,6 @@ def _describe_mesh_wide(config: EffectiveConfig) -> Iterator[str]:
             yield from (f"{name} {value}" for name, value in _settings({**entry.body, "Config": None}))
     general = _general_settings(config)
     yield from (f"{name} {value}" for name, value in _settings(general.config, "Config"))
-    yield from _describe_defaults(general.protocol.lower(), general)
     found = config.policies
     if found.access_log:
         settings = msgspec.to_builtins(found.access_log.value)

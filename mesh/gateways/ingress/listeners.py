@@ -188,7 +188,7 @@ class Listeners:
             backend_tls=_backend_tls(sites, self.providers),
             grpc_backends=frozenset(port for site in sites for _, port, (_, is_grpc) in backend_ports(site) if is_grpc),
             canary_rules=frozenset(rule.name for host in hosts for rule in host.rules if _has_canary(rule)),
-            no_default_limits=True,
+            unlimited_retries=True,
         )
 
 

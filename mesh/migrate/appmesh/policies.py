@@ -7,7 +7,6 @@ from mesh.migrate.conversion import Field, Json, Report, Unconvertible
 REQUEST_TIMEOUT_MS: Final = 15_000
 PROTOCOLS: Final = ("http", "http2", "grpc", "tcp")
 DEFAULT_RETRIES: Final = {"attempts": 2, "retryOn": "503,unavailable,connect-failure,refused-stream,reset"}
-_IDLE_TIMEOUT_MS: Final = 300_000
 _UNLIMITED: Final = 2**31 - 1
 _GRPC_EVENTS: Final = ("cancelled", "deadline-exceeded", "internal", "resource-exhausted", "unavailable")
 # App Mesh defines its events by status. Envoy's conditions with similar names would also retry after a reset.
@@ -39,15 +38,11 @@ def duration_text(length_ms: int) -> str:
 
 def request_timeout_ms(timeout: Field, report: Report) -> int:
     """Return the `perRequest` of an HTTP or gRPC timeout, and report its `idle`."""
-    if (idle_ms := milliseconds(timeout["idle"], _IDLE_TIMEOUT_MS)) != _IDLE_TIMEOUT_MS:
+    if idle := timeout["idle"]:
         report.warn(
-            timeout["idle"],
-            f"the idle timeout of {duration_text(idle_ms)} is not converted, and Mesh's is 5 minutes (1 hour for "
-            "gRPC); set `local_idle_timeout_ms` on the destination's sidecar",
-        )
-    elif timeout["idle"]:
-        report.note(
-            timeout["idle"], "this is Mesh's default, except for gRPC and WebSockets, which may idle for 1 hour"
+            idle,
+            f"the idle timeout of {duration_text(milliseconds(idle))} is not converted, and Mesh has none by default; "
+            "set `local_idle_timeout_ms` on the destination's sidecar",
         )
     return milliseconds(timeout["perRequest"], REQUEST_TIMEOUT_MS)
 

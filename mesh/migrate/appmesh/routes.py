@@ -192,7 +192,7 @@ class RouteReader:
         targets = self._weighted_targets(body["action"]["weightedTargets"], owner)
         if protocol == "tcp":
             if idle := body["timeout"]["idle"]:
-                self._report.warn(idle, "a TCP route has no idle timeout of its own; the node's applies, or 1 hour")
+                self._report.warn(idle, "a TCP route has no idle timeout of its own; the node's applies, if it has one")
             return Route(name, protocol, port, {}, targets, {}, priority)
         timeout_ms = request_timeout_ms(body["timeout"], self._report)
         settings = {

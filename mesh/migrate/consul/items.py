@@ -21,6 +21,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
     `name` is unique within the kind: an ID, a key, a node's name, or `kind/name` for a config entry. `index` is the
     object's ModifyIndex at the source. `problem` is the reason why the object cannot be imported, and `skip` the
     reason why it should not be; with either, `body` is empty. `note` names a part that the import drops.
+    `has_implied_timeout` marks an entry whose timeout is only Consul's default (`mesh.migrate.consul.timeouts`).
     """
 
     kind: Kind
@@ -30,6 +31,7 @@ class Item(msgspec.Struct, frozen=True, array_like=True):
     problem: str = ""
     skip: str = ""
     note: str = ""
+    has_implied_timeout: bool = False
 
     def __repr__(self) -> str:  # omits `body`, which may contain secrets
         return f"Item({self.kind!r}, {self.name!r})"

@@ -45,9 +45,6 @@ def _report_services(inputs: Inputs, cluster: Cluster, routed: Collection[Key]) 
                 effect = "may treat this port as HTTP/1.1" if key in routed else "relays this port as TCP"
                 reason = f"unless the default protocol is auto, Mesh {effect}; set `appProtocol`"
                 (inputs.report.warn if key in routed else inputs.report.note)(port.field, reason)
-            elif port.declared not in ("tcp", "tls") and key not in routed:
-                reason = "without a route, Mesh waits 15s for a response, and Linkerd has no limit; add an HTTPRoute"
-                inputs.report.note(port.field, reason)
 
 
 def _report_annotations(inputs: Inputs, cluster: Cluster) -> None:

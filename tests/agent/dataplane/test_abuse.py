@@ -11,7 +11,7 @@ from agent.dataplane.downstream.http1_session import HELD_BYTES_MAX
 from agent.dataplane.downstream.http_accepted import HttpAccepted
 from agent.dataplane.io.connection import FLUSH_TIMEOUT_S, LINGER_TIMEOUT_S, READ_BYTES, WRITE_BYTES_HIGH, Connection
 from mesh.http.receiver import HEAD_BYTES_MAX
-from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S, REQUEST_TIMEOUT_S
+from mesh.traffic.policy import Timeouts
 from tests.agent.dataplane.own_sidecars import all_closed, at_rest, is_a, until_end
 
 pytestmark = pytest.mark.slow
@@ -22,6 +22,7 @@ REQUEST = CHUNKED + b"3\r\nabc\r\n1\r\nd\r\n0\r\nX-Sum: 1\r\n\r\n"
 RESPONSE = b"HTTP/1.1 200 OK\r\nTransfer-Encoding: chunked\r\n\r\n3\r\nabc\r\n1\r\nd\r\n0\r\n\r\n"
 OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 PIPELINED = 2000
+REQUEST_TIMEOUT_S, IDLE_TIMEOUT_S = 15.0, 300.0
 SLACK_S = 2.0
 # In one connection: what made it stop its producer, what a read had brought by then, and what TLS adds.
 BUFFERED_BYTES_MAX = WRITE_BYTES_HIGH + 2 * READ_BYTES
@@ -85,7 +86,7 @@ async def say_until_nobody_listens(world, stream, data):
 
 
 async def test_a_client_that_never_reads_causes_backpressure_and_is_eventually_closed(autojump_clock, world_of):
-    world = world_of()
+    world = world_of(target={"request_timeout_s": REQUEST_TIMEOUT_S})
     client = await world.connect()
     client.socket.setsockopt(socket.SOL_SOCKET, socket.SO_RCVBUF, 4096)
     await client.send_all(GET)
@@ -102,7 +103,7 @@ async def test_a_client_that_never_reads_causes_backpressure_and_is_eventually_c
 
 
 async def test_an_application_that_never_reads_stops_an_endless_upload_and_times_out(autojump_clock, world_of):
-    world = world_of()
+    world = world_of(timeouts=Timeouts(idle_s=IDLE_TIMEOUT_S))
     client = await world.connect()
     await client.send_all(CHUNKED)
     await world.app()
@@ -112,7 +113,7 @@ async def test_an_application_that_never_reads_stops_an_endless_upload_and_times
     assert data.startswith(b"HTTP/1.1 408 ")
     assert IDLE_TIMEOUT_S <= ended - began <= IDLE_TIMEOUT_S + FLUSH_TIMEOUT_S + SLACK_S
     flags = [service.metrics.flags for service in world.tables._acceptors.values()]
-    assert {"SI": 1} in flags  # either sidecar may be the first to lose patience, and the other passes its answer on
+    assert {"SI": 1} in flags
     await at_rest(world)
 
 
@@ -184,7 +185,7 @@ async def test_slow_or_oversized_requests_get_an_error_and_are_closed(
 
 
 async def test_bytes_after_an_upgrade_request_are_buffered_up_to_a_limit(autojump_clock, world_of):
-    world = world_of()
+    world = world_of(timeouts=Timeouts(idle_s=IDLE_TIMEOUT_S))
     client = await world.connect()
     await client.send_all(b"GET / HTTP/1.1\r\nHost: a\r\nConnection: upgrade\r\nUpgrade: websocket\r\n\r\n")
     app = await world.app()

@@ -136,9 +136,9 @@ async def test_silent_connections_leave_the_reserve_soon(autojump_clock, world_o
 
 
 @pytest.mark.parametrize("is_declared", [False, True])
-async def test_only_a_declared_protocol_limits_the_streams_of_an_applications_connection(autojump_clock, is_declared):
+async def test_no_protocol_limits_the_streams_of_an_applications_connection(autojump_clock, is_declared):
     async with scene(*[{"Kind": "service-defaults", "Name": "api", "Protocol": "http2"}] * is_declared) as played:
         client, frames = await played.client(), ClientMultiplexer()
         await client.send_all(frames.take())
         frames.receive(await client.receive_some())
-        assert frames.peer_streams_max == STREAMS_MAX if is_declared else frames.peer_streams_max > 10 * STREAMS_MAX
+        assert frames.peer_streams_max > 10 * STREAMS_MAX

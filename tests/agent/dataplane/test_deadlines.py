@@ -9,7 +9,6 @@ import trio
 from agent.dataplane.downstream.http1_session import HEAD_TIMEOUT_S
 from agent.dataplane.downstream.http_accepted import KEEP_ALIVE_TIMEOUT_S
 from agent.dataplane.downstream.http_acceptor import REVOCATION_GRACE_S
-from agent.dataplane.downstream.tcp import IDLE_TIMEOUT_S as TCP_IDLE_TIMEOUT_S
 from agent.dataplane.io.connection import HANDSHAKE_TIMEOUT_S, LINGER_TIMEOUT_S, Connection
 from agent.dataplane.io.reactor import READABLE, Reactor
 from mesh.authz import SourceRule
@@ -202,18 +201,19 @@ async def test_unused_pooled_connections_expire(autojump_clock, world_of):
 
 
 async def test_an_idle_tcp_relay_times_out_and_a_busy_one_does_not(autojump_clock, world_of):
-    world = world_of(protocol="tcp")
+    idle_s = 3600.0
+    world = world_of(protocol="tcp", target={"pool": PoolPolicy(tcp_idle_timeout_s=idle_s)})
     client = await world.connect()
     app = await world.app()
     await trio.sleep(60)
     stop_monitors(world)
     for _ in range(5):
-        await trio.sleep(TCP_IDLE_TIMEOUT_S * 0.9)
+        await trio.sleep(idle_s * 0.9)
         await client.send_all(b"x")
         assert await app.receive_some() == b"x"
     began = trio.current_time()
     _, ended = await until_end(app)
-    assert TCP_IDLE_TIMEOUT_S <= ended - began <= TCP_IDLE_TIMEOUT_S + SLACK_S
+    assert idle_s <= ended - began <= idle_s + SLACK_S
 
 
 def living_tls_connections():

@@ -51,9 +51,9 @@ async def start(mesh, *entries, **api):
     ("entries", "timeout_s"),
     [
         ([defaults()], None),
-        ([defaults(), HTTP], 15),
-        ([defaults(protocol="http")], 15),
-        ([defaults(), caller(Protocol="http")], 15),
+        ([defaults(), HTTP], None),
+        ([defaults(protocol="http")], None),
+        ([defaults(), caller(Protocol="http")], None),
         ([defaults(response_timeout_ms=30_000)], 30),
         ([defaults(response_timeout_ms=400_000), HTTP], 400),
         ([defaults(response_timeout_ms=30_000), RESOLVER], 40),
@@ -79,49 +79,62 @@ async def test_the_timeout_of_the_mesh_does_not_end_a_response_that_is_quiet_for
         assert (await mesh.request(headers={"x-body-delay": "3700"})).body == "ok"
 
 
-async def test_the_timeout_of_the_mesh_can_remove_consuls_default(autojump_clock):
-    async with manifest_mesh() as mesh:
-        await start(mesh, defaults(response_timeout_ms=0), HTTP)
-        assert (await mesh.request(headers={"x-delay": "100"})).status == 200
-
-
 @pytest.mark.parametrize(
-    ("entries", "limits", "connections_max"),
+    ("entries", "limits"),
     [
-        ([defaults()], NO_LIMITS, NO_LIMIT),
-        ([defaults(), caller(Limits={"MaxConnections": 7})], LimitsConfig(7, NO_LIMIT, NO_LIMIT), NO_LIMIT),
-        ([defaults(), HTTP], LimitsConfig(1024, 1024, 1024), 8192),
-        ([], NO_LIMITS, NO_LIMIT),
-        pytest.param(
-            [],
-            LimitsConfig(1024, 1024, 1024),
-            8192,
-            marks=pytest.mark.opposite_setting("protocol", reason="it relays TCP"),
-        ),
+        ([], NO_LIMITS),
+        ([defaults(protocol="tcp")], NO_LIMITS),
+        ([defaults(protocol="http")], NO_LIMITS),
+        ([HTTP], NO_LIMITS),
+        ([HTTP, caller(Limits={"MaxConnections": 7})], LimitsConfig(7, NO_LIMIT, NO_LIMIT)),
     ],
 )
-async def test_only_auto_has_no_limits_that_nobody_set(autojump_clock, entries, limits, connections_max):
+async def test_no_protocol_has_limits_that_nobody_set(autojump_clock, entries, limits):
     async with manifest_mesh() as mesh:
         web, api = await start(mesh, *entries, admin_port=7000)
     assert web.outbound[0].target.limits == limits
-    assert {one.connections_max for one in (*web.outbound, *api.inbound.ports)} == {connections_max}
+    assert {one.connections_max for one in (*web.outbound, *api.inbound.ports)} == {NO_LIMIT}
+    assert {one.idle_timeout_s for one in api.inbound.ports} == {0}
 
 
-@pytest.mark.parametrize("entries", [[], [ROUTER]], ids=["as TCP", "as HTTP"])
-async def test_envoy_gets_no_timeouts_and_no_limits_under_auto(autojump_clock, entries):
-    async with manifest_mesh() as mesh:
-        web, _ = await start(mesh, defaults(), *entries)
-    resources = json.decode(json.encode(render(web, Options()).by_type, enc_hook=vars))
+def envoy_values(sidecar, key, *, in_clusters=False):
+    """Return the values of one field in Envoy's clusters, or in its other resources."""
+    resources = json.decode(json.encode(render(sidecar, Options()).by_type, enc_hook=vars))
 
-    def values(node, key):
+    def values(node):
         items = node.items() if isinstance(node, dict) else enumerate(node) if isinstance(node, list) else ()
-        return {one for name, value in items for one in ([str(value)] if name == key else values(value, key))}
+        return {one for name, value in items for one in ([str(value)] if name == key else values(value))}
 
-    routing = {kind: one for kind, one in resources.items() if not kind.endswith("Cluster")}
-    assert values(routing, "idle_timeout") == {"0s"}
-    assert values(routing, "timeout") <= {"0s"}
-    assert not values(routing, "per_try_timeout")
-    assert values(resources, "max_connections") == values(resources, "max_requests") == {str(NO_LIMIT)}
+    return values([one for kind, one in resources.items() if kind.endswith("Cluster") == in_clusters])
+
+
+@pytest.mark.parametrize("entries", [[], [ROUTER], [HTTP], [HTTP | {"Protocol": "grpc"}], [defaults(protocol="tcp")]])
+async def test_envoy_gets_no_timeouts_and_no_limits_under_any_protocol(autojump_clock, entries):
+    async with manifest_mesh() as mesh:
+        web, api = await start(mesh, *entries)
+    assert envoy_values(web, "idle_timeout") == {"0s"}
+    assert envoy_values(api, "idle_timeout") | envoy_values(api, "stream_idle_timeout") == {"0s"}
+    for sidecar in (web, api):
+        assert envoy_values(sidecar, "timeout") <= {"0s"}
+        assert not envoy_values(sidecar, "per_try_timeout")
+        for key in ("max_connections", "max_pending_requests", "max_requests"):
+            assert envoy_values(sidecar, key, in_clusters=True) == {str(NO_LIMIT)}
+
+
+async def test_no_route_of_envoy_replaces_the_idle_timeout_of_an_application(autojump_clock):
+    async with manifest_mesh() as mesh:
+        _, api = await start(mesh, defaults(local_idle_timeout_ms=20_000), HTTP)
+    assert (envoy_values(api, "stream_idle_timeout"), envoy_values(api, "idle_timeout")) == ({"20s"}, set())
+
+
+@pytest.mark.parametrize(("retry", "limits"), [({}, set()), ({"buffer_bytes_max": 3_000_000}, {"3000000"})])
+async def test_envoy_keeps_its_retry_buffer_unless_a_policy_sets_one(autojump_clock, retry, limits):
+    rule = {"action": {"type": "Forward", "targets": [{"target": "api"}]}, "retry": {"conditions": ["5xx"], **retry}}
+    traffic = {"Kind": "service-traffic", "Name": "api", "Traffic": {"routes": {"hosts": [{"rules": [rule]}]}}}
+    async with manifest_mesh() as mesh:
+        web, _ = await start(mesh, HTTP, traffic)
+    assert envoy_values(web, "request_body_buffer_limit") == limits
+    assert envoy_values(web, "initial_stream_window_size") == {str(1 << 20)}  # the buffer of an HTTP/2 request
 
 
 async def test_explain_shows_the_mesh_wide_retry_policy(autojump_clock):

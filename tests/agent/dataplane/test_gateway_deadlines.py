@@ -8,12 +8,12 @@ import trio
 
 from agent.dataplane.downstream.http_accepted import EDGE_FIRST_REQUEST_S
 from agent.dataplane.downstream.proxy_header import HEADER_TIMEOUT_S
-from agent.dataplane.downstream.tcp import IDLE_TIMEOUT_S
 from agent.dataplane.tables import DEPARTED_TIMEOUT_S
 from agent.dataplane.tls.sniffer import FIRST_BYTE_TIMEOUT_S
 from agent.dataplane.tls.tickets import SECRET_LIFETIME_S
 from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig, TerminatedTls
 from mesh.traffic.edge import EdgePolicy
+from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.own_sidecars import stop_monitors, until_end
 from tests.support.gateways.gateway_listeners import browser
 from tests.support.peers.external_servers import ExternalCa
@@ -70,7 +70,9 @@ async def test_a_silent_http_client_is_closed_but_a_slow_first_response_arrives(
 @pytest.mark.parametrize("is_removed", [False, True])
 async def test_a_terminated_relay_ends_when_idle_or_long_after_its_chain(autojump_clock, gateway_of, is_removed):
     world = gateway_of("tcp")
-    world.tables.apply(world.edge.config(world.edge.chain(tls=TLS)))
+    idle_s = 3600.0
+    target = world.edge.target(pool=PoolPolicy(tcp_idle_timeout_s=idle_s))
+    world.tables.apply(world.edge.config(world.edge.chain(tls=TLS, targets=(target,))))
     client = await secure(world)
     await world.app()
     began = trio.current_time()
@@ -80,7 +82,7 @@ async def test_a_terminated_relay_ends_when_idle_or_long_after_its_chain(autojum
 
     _, ended = await until_end(client)
 
-    assert ended - began == pytest.approx(DEPARTED_TIMEOUT_S if is_removed else IDLE_TIMEOUT_S, abs=SLACK_S)
+    assert ended - began == pytest.approx(DEPARTED_TIMEOUT_S if is_removed else idle_s, abs=SLACK_S)
 
 
 async def test_a_draining_worker_serves_a_connection_that_has_not_sent_its_client_hello(gateway_of):

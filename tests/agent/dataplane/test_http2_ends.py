@@ -9,7 +9,8 @@ import trio
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.http2.frames import CANCEL, ENHANCE_YOUR_CALM, REFUSED_STREAM, goaway_frame, reset_frame
 from mesh.http2.multiplexer import ClientMultiplexer, ServerMultiplexer
-from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, read_timeout_s
+from mesh.proxy.capacity import RETAINED_BYTES_MAX
+from mesh.proxy.grpc_call import read_timeout_s
 from mesh.proxy.retry import REPLAY_BYTES_MAX
 from mesh.traffic.policy import RetryPolicy
 from tests.agent.dataplane.own_sidecars import stop_monitors
@@ -156,8 +157,9 @@ async def test_connections_survive_the_timeout_of_their_only_call(autojump_clock
 
 
 async def test_a_call_with_occasional_messages_stays_open_and_an_idle_one_times_out(autojump_clock, world_of):
-    """Where nobody has set a timeout, as routes have one of 15 s until the answer begins."""
-    world = world_of(target={"http2": "always", "request_timeout_s": 15.0, "until_head": True}, local_http2=True)
+    """The mesh-wide timeout does not apply to a call."""
+    target = {"http2": "always", "request_timeout_s": 15.0, "until_head": True}
+    world = world_of(target=target, local_http2=True, idle_timeout_s=3600.0)
     caller, near, server, far, request = await begin_call(world)
     server.respond(request.stream, ResponseHead(200, (GRPC,)), request.head)
     stop_monitors(world)
@@ -165,7 +167,7 @@ async def test_a_call_with_occasional_messages_stays_open_and_an_idle_one_times_
         server.send_body(request.stream, b"message")
         await far.send_all(server.take())
         assert (await next_of(caller, near)).body == b"message"
-        await trio.sleep(CALL_IDLE_TIMEOUT_S / 2)
+        await trio.sleep(1800)
     ended = await next_of(caller, near)
     assert dict(ended.trailers) == {
         b"grpc-status": b"14", b"grpc-message": b"the response was interrupted: stream_idle_timeout",
@@ -175,6 +177,7 @@ async def test_a_call_with_occasional_messages_stays_open_and_an_idle_one_times_
 async def test_a_first_burst_to_an_application_with_a_low_stream_limit_loses_no_call(autojump_clock, world_of):
     """The application is busy at first. Its limit arrives late, and the bodies are too large to be sent again."""
     world = world_of(target={"http2": "always"}, local_http2=True)
+    world.reactor.capacity.retained_bytes = RETAINED_BYTES_MAX  # no memory is left for a retry
     near, caller = await world.connect(), ClientMultiplexer()
     body, calls, sizes = bytes(REPLAY_BYTES_MAX + 1), 20, []
     for _ in range(calls):

@@ -11,7 +11,7 @@ from mesh.http2.streams import NOT_RESET
 from mesh.proxy.attempts import STATUS_WAIT_S
 from mesh.proxy.grpc_call import read_timeout_s
 from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
-from mesh.traffic.policy import RetryPolicy
+from mesh.traffic.policy import RetryPolicy, Timeouts
 from tests.support.peers.http2_peers import GRPC
 
 pytestmark = pytest.mark.slow
@@ -271,7 +271,7 @@ async def test_only_a_timeout_that_applies_is_announced(autojump_clock, world_of
 
 @pytest.mark.parametrize(("pause_s", "complete"), [(IDLE_TIMEOUT_S - 10, True), (IDLE_TIMEOUT_S + 40, False)])
 async def test_a_caller_may_pause_before_it_reads_the_end_of_a_response(autojump_clock, world_of, pause_s, complete):
-    call = await Call().begin(world_of(**http2()), ())
+    call = await Call().begin(world_of(**http2(), timeouts=Timeouts(idle_s=IDLE_TIMEOUT_S)), ())
     call.caller.frames.pause(call.stream)
     await call.respond(body=bytes(300_000), end=True)
     while call.request.stream.sending:

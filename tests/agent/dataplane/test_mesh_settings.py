@@ -90,10 +90,10 @@ def with_timeouts(config, timeouts):
         (Timeouts(request_s=1200), 1100, b"200", 1100),
         (Timeouts(request_s=1200), 1300, b"504", 1200),
         (Timeouts(request_s=1200, idle_s=400), 1100, b"504", 400),
-        (Timeouts(request_s=0), 1100, b"504", 300),
+        (Timeouts(request_s=0), 1100, b"200", 1100),
     ],
 )
-async def test_a_request_timeout_raises_the_default_idle_timeout_of_both_proxies(
+async def test_only_the_timeouts_of_its_route_end_a_long_request(
     autojump_clock, world_of, port, timeouts, delay_s, status, after_s
 ):
     world = world_of()
@@ -115,12 +115,12 @@ async def test_a_request_timeout_raises_the_default_idle_timeout_of_both_proxies
 def test_envoy_waits_for_a_long_request_timeout_too():
     config = AUTHORITY.two_hops(outbound_port=9191, inbound_port=21000, app_port=8080)
     web, api, gateway = (render(one, Options()) for one in with_timeouts(config, Timeouts(request_s=1200)).sidecars)
-    for caller in (web, gateway):
+    for caller, idle in ((web, ["0s", "0s"]), (gateway, ["3600s", "1200s"])):
         (table,) = caller.routes.values()
         routes = [one["route"] for one in table["virtual_hosts"][0]["routes"] if "route" in one]
-        assert [one["idle_timeout"] for one in routes[:2]] == ["3600s", "1200s"]
+        assert [one["idle_timeout"] for one in routes[:2]] == idle
     (listener,) = api.listeners.values()
-    assert listener["filter_chains"][0]["filters"][-1]["typed_config"]["stream_idle_timeout"] == "3600s"
+    assert listener["filter_chains"][0]["filters"][-1]["typed_config"]["stream_idle_timeout"] == "0s"
 
 
 async def test_istios_minimum_tls_version_rejects_an_older_handshake(autojump_clock):

@@ -1,8 +1,7 @@
-"""A target without default timeouts, as under the protocol `auto`, on a simulated clock."""
+"""Calls for which nobody has set a timeout, on a simulated clock."""
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.http2.multiplexer import ServerMultiplexer
@@ -12,8 +11,7 @@ from tests.agent.dataplane.http2_client import Client
 from tests.agent.dataplane.own_sidecars import stop_monitors, until_end
 from tests.support.gateways.gateway_listeners import table
 
-UNLIMITED = {"request_timeout_s": 0.0, "no_idle_timeout": True}
-QUIET_S = 3700.0  # longer than every default
+QUIET_S = 3700.0  # longer than Envoy's defaults
 GET = b"GET / HTTP/1.1\r\nHost: api\r\n%b\r\n"
 UPGRADE = b"Connection: Upgrade\r\nUpgrade: websocket\r\n"
 STREAM = b"HTTP/1.1 200 OK\r\nContent-Type: text/event-stream\r\nTransfer-Encoding: chunked\r\n\r\n"
@@ -25,15 +23,10 @@ def call(request, world_of, gateway_of):
 
     async def send(data, **chain):
         if request.param == "sidecar":
-            world, port = world_of(target=UNLIMITED, idle_timeout_s=0.0), 9191
+            world, port = world_of(), 9191
         else:
             world = gateway_of()
-            config = world.edge.config(world.edge.chain(targets=(world.edge.target(**UNLIMITED),), **chain))
-            sidecars = [
-                replace(one, inbound=replace(one.inbound, idle_timeout_s=0.0)) if one.inbound else one
-                for one in config.sidecars
-            ]
-            world.tables.apply(replace(config, sidecars=tuple(sidecars)))
+            world.tables.apply(world.edge.config(world.edge.chain(targets=(world.edge.target(),), **chain)))
             port = world.edge.port
         client = await world.connect(port)
         await client.send_all(data)
@@ -67,7 +60,7 @@ async def test_a_stream_may_be_quiet_for_over_an_hour(autojump_clock, call, head
 
 
 async def test_a_grpc_stream_may_be_quiet_for_over_an_hour(autojump_clock, world_of, nursery):
-    world = world_of(target=UNLIMITED, idle_timeout_s=0.0)
+    world = world_of()
     client = Client(await world.connect())
     nursery.start_soon(client.listen)
     head = RequestHead(b"POST", b"/a/b", None, b"api", ((b"content-type", b"application/grpc"),), chunked=True)
@@ -86,7 +79,7 @@ async def test_a_grpc_stream_may_be_quiet_for_over_an_hour(autojump_clock, world
 
 
 async def test_a_tcp_connection_may_be_quiet_for_over_an_hour(autojump_clock, world_of):
-    world = world_of(protocol="tcp", target=UNLIMITED)
+    world = world_of(protocol="tcp")
     client, app = await world.connect(), await world.app()
     await trio.sleep(1)
     stop_monitors(world)

@@ -19,7 +19,9 @@ from mesh.traffic.policy import (
     Probation,
     RetryBudget,
     RetryPolicy,
+    Timeouts,
 )
+from mesh.traffic.route import Forward, Rule, WeightedTarget
 from tests.agent.dataplane.routed_world import CLOSE, HANG, RoutedWorld, answer, get
 
 SLACK_S = 0.05
@@ -518,7 +520,8 @@ async def test_connections_are_replaced_after_the_maximum_number_of_requests(aut
 
 async def test_an_idle_timeout_is_408_during_the_request_and_504_after_it(autojump_clock, world):
     backend = world.backend(HANG)
-    world.apply(world.target("api", backend, request_timeout_s=0.0))
+    rule = Rule(Forward((WeightedTarget("api"),)), timeouts=Timeouts(idle_s=300.0))
+    world.apply(world.target("api", backend), rules=(rule,))
     watched = Watched(world)
     stream = await world.connect()
     began = trio.current_time()

@@ -58,7 +58,8 @@ async def test_paths_hosts_and_headers_are_rewritten_both_ways(autojump_clock, w
         host_rewrite="inside",
     )
     edits = HeaderEdits(set=(("x-status", "%RESPONSE_CODE%"),), remove=("x-gone",))
-    world.apply(world.target("api", backend), rules=(Rule(action, matches=prefix("/v1"), response_headers=edits),))
+    rule = Rule(action, matches=prefix("/v1"), response_headers=edits)
+    world.apply(world.target("api", backend, request_timeout_s=15.0), rules=(rule,))
     _status, head, _body = await world.ask(get(b"/v1/a?b=c"))
     ((request, _),) = backend.requests
     assert request.startswith(b"GET /v2/a?b=c HTTP/1.1\r\nhost: inside\r\n")
@@ -285,7 +286,7 @@ async def test_override_headers_from_the_application_apply_and_are_not_forwarded
 )
 async def test_endpoints_receive_the_expected_timeout(autojump_clock, world, retry, given, expected_ms):
     backend = world.backend()
-    world.apply(world.target("api", backend, retry=RetryPolicy(**retry)))
+    world.apply(world.target("api", backend, retry=RetryPolicy(**retry), request_timeout_s=15.0))
     await world.ask(get(b"/", given))
     ((head, _body),) = backend.requests
     assert b"x-envoy-expected-rq-timeout-ms: %d\r\n" % expected_ms in head

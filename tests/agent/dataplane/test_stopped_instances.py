@@ -92,7 +92,7 @@ async def test_a_destination_does_not_resend_what_its_caller_has_resent(autojump
     for lines, deliveries in (((), 2), (("x-envoy-max-retries: 0",), 1)):
         await ask(caller)
         server.requests.clear()
-        assert (await ask(caller, *lines, method="PUT", path="/lost"))[0] == 503
+        assert (await ask(caller, *lines, path="/lost"))[0] == 503
         assert len(server.requests) == deliveries
 
 
@@ -109,7 +109,7 @@ async def test_a_hedge_that_reaches_no_application_does_not_win(autojump_clock, 
 
 
 async def test_an_upload_above_the_retry_buffer_moves_to_a_running_instance(autojump_clock, nursery):
-    body = random.Random(1).randbytes(1_000_000)
+    body = random.Random(1).randbytes(2_000_000)
     async with instances("http", 3) as (mesh, listeners):
         listeners[0].close()
         listeners[1].close()

@@ -5,7 +5,7 @@ import pytest
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Service
 from mesh.model.config_entry import ConfigEntry
-from mesh.proxy.sidecar_config import NO_LIMIT, NO_LIMITS, LimitsConfig
+from mesh.proxy.sidecar_config import NO_LIMIT, NO_LIMITS
 from mesh.proxyconfig.gateway import GatewayInputs, GatewayRenderer, as_proxy
 from mesh.proxyconfig.inputs import HostInputs, SidecarInputs
 from mesh.traffic.credentials import Credential
@@ -27,21 +27,17 @@ def rendered_listener(*entries):
 
 
 @pytest.mark.parametrize(
-    ("entries", "timeout_s", "limits"),
+    ("entries", "timeout_s"),
     [
-        ([], 0, NO_LIMITS),
-        ([defaults(protocol="auto")], 0, NO_LIMITS),
-        ([defaults(protocol="auto", response_timeout_ms=5000)], 5, NO_LIMITS),
-        (
-            [defaults(protocol="auto"), ConfigEntry("service-defaults", "shop", {"Protocol": "http"})],
-            15,
-            LimitsConfig(),
-        ),
+        ([], 0),
+        ([defaults(protocol="http")], 0),
+        ([defaults(protocol="auto", response_timeout_ms=5000)], 5),
+        ([defaults(protocol="auto"), ConfigEntry("service-defaults", "shop", {"Protocol": "http"})], 0),
     ],
 )
-def test_only_a_backend_with_a_declared_protocol_gets_consuls_defaults(entries, timeout_s, limits):
+def test_a_backend_has_only_the_timeout_and_the_limits_that_are_set(entries, timeout_s):
     (target,) = rendered_listener(*entries).chains[0].targets
-    assert (target.request_timeout_s, target.limits, target.no_idle_timeout) == (timeout_s, limits, limits == NO_LIMITS)
+    assert (target.request_timeout_s, target.limits) == (timeout_s, NO_LIMITS)
 
 
 def test_a_listener_follows_the_workers_capacity_unless_limits_are_set():

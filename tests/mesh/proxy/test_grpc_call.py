@@ -3,7 +3,7 @@
 import pytest
 
 from mesh.http.head import RequestHead
-from mesh.proxy.grpc_call import CALL_IDLE_TIMEOUT_S, deadline_s, read_timeout_s, write_timeout
+from mesh.proxy.grpc_call import deadline_s, read_timeout_s, write_timeout
 from mesh.proxy.http_exchange import Plan, plan_of_call
 
 
@@ -41,7 +41,7 @@ def test_a_route_caps_the_callers_timeout():
 
 def test_without_a_setting_a_call_has_no_limit_but_its_own():
     plan = planned(route_s=15, until_head=True)
-    assert (plan.call_s, plan.request_timeout_s, plan.idle_s) == (0, 0, CALL_IDLE_TIMEOUT_S)
+    assert (plan.call_s, plan.request_timeout_s) == (0, 0)
     assert planned(route_s=15, until_head=True, timeout=b"60S").call_s == 60
     assert planned(route_s=15).request_timeout_s == 15
 

@@ -148,7 +148,7 @@ def test_without_a_policy_only_unprocessed_requests_are_retried():
     ("changes", "expected"),
     [
         ({}, True),
-        ({"method": b"DELETE"}, True),
+        ({"method": b"PUT"}, False),
         ({"method": b"POST"}, False),
         ({"method": b"PATCH"}, False),
         ({"reused": False}, False),
@@ -158,10 +158,9 @@ def test_without_a_policy_only_unprocessed_requests_are_retried():
         ({"reused": False, "to_sidecar": True}, True),
         ({"reused": False, "to_sidecar": True, "method": b"PUT"}, False),
         ({"reused": False, "to_sidecar": True, "resets": 1}, False),
-        ({"safe_only": True}, True),
-        ({"method": b"DELETE", "safe_only": True}, False),
-        ({"method": b"DELETE", "safe_only": True, "kind": "refused-stream"}, True),
-        ({"method": b"POST", "safe_only": True, "kind": "reset-before-request"}, True),
+        ({"method": b"DELETE"}, False),
+        ({"method": b"DELETE", "kind": "refused-stream"}, True),
+        ({"method": b"POST", "kind": "reset-before-request"}, True),
     ],
 )
 def test_a_request_that_lost_the_keepalive_race_is_repeated_once_when_that_is_harmless(changes, expected):

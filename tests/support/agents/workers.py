@@ -26,6 +26,7 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
     WorkerConfig,
 )
+from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from tests.support.crashes.processes import WatchedProcess
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.seeds import seeded_process
@@ -95,7 +96,7 @@ class Authority:
 
     def two_hops(
         self, *, outbound_port, inbound_port, app_port, address="127.0.0.1", protocol="http", version=1, target=None,
-        inbound_protocol=None, in_process=None, **inbound,
+        inbound_protocol=None, in_process=None, timeouts=None, **inbound,
     ):  # fmt: skip
         """web's outbound listener, api's inbound one, the application behind it: both sidecars in one worker."""
         inbound.setdefault("default_allow", True)
@@ -105,6 +106,9 @@ class Authority:
             **(target or {}),
         }
         outbound = OutboundListener(address, outbound_port, TargetConfig("api", **target), protocol)
+        if timeouts is not None:  # of the caller's route
+            rule = Rule(Forward((WeightedTarget("api"),)), timeouts=timeouts)
+            outbound = replace(outbound, routes=RouteTable((VirtualHost((rule,)),)))
         public = InboundListener(address, inbound_port, address, app_port, inbound_protocol or protocol, **inbound)
         sidecars = self.sidecar("web", outbound=[outbound]), self.sidecar("api", inbound=public)
         config = WorkerConfig(version, sidecars)

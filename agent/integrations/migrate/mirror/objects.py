@@ -19,11 +19,12 @@ from agent.integrations.migrate.mirror.lock import Term
 from agent.integrations.migrate.mirror.pairing import Pair
 from agent.integrations.migrate.mirror.streams import Pass
 from agent.integrations.migrate.source import ABSENT_KEY, INTENTIONS_PATH, key_names, read_index, read_items
-from agent.integrations.migrate.target.entries import restricts_calls
+from agent.integrations.migrate.target.entries import restricts_calls, timeout_entries
 from mesh.errors import Code
 from mesh.migrate.consul.bindings import BOUND_KINDS, may_restrict_logins, unsafe_methods
 from mesh.migrate.consul.items import ACL_KINDS, MIRROR_KEY_PREFIX, Item, Kind, Result, shown_name
 from mesh.migrate.consul.ledger import INDEXED_KINDS, PENDING, UNKNOWN, digest, version_of
+from mesh.migrate.consul.timeouts import with_default_timeouts
 
 POLL_S: Final = 0.5
 REREAD_S: Final = 60.0  # the objects are read this often even if no index has changed
@@ -234,6 +235,13 @@ class ObjectStream:
         found: Iterable[Item]
         if kind == "node":
             found = [item for item in _external_nodes(self._pair.consul) if is_wanted(item.name, item.index)]
+        elif kind == "entry":
+            entries = with_default_timeouts(
+                read_items(self._pair.consul, kind),
+                timeout_entries(self._mesh),
+                is_copy=lambda name: copies.version(name) is not None,
+            )
+            found = [item for item in entries if is_wanted(item.name, item.index)]
         else:
             found = read_items(self._pair.consul, kind, is_wanted)
         items = list(filter(self._is_due, found))

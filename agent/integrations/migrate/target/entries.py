@@ -3,6 +3,9 @@
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
 from typing import Final, TypeVar
+from urllib.parse import quote
+
+from msgspec.structs import replace
 
 from agent.common.definitions.access_faults import DENYING_EXTENSIONS
 from agent.common.definitions.config_entry import checked_config_entry, config_entry
@@ -14,6 +17,14 @@ from agent.integrations.migrate.target.common import Policy, rejection
 from mesh.effective.http_settings import http_settings
 from mesh.errors import InvalidRequest, Refused
 from mesh.migrate.consul.items import Body, Item, Result
+from mesh.migrate.consul.timeouts import (
+    RESOLVER,
+    TIMEOUT_KINDS,
+    has_only_default_timeout,
+    is_tcp_service,
+    with_own_timeout,
+    without_timeout,
+)
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.private_keys import same_contents
 from mesh.model.replication import is_replicable
@@ -83,11 +94,16 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
             with collect_warnings(lenient=False) as notices:
                 entry = checked_config_entry(item.body)
             old = stored(entry.kind).get(item.name.lower())
+            if old is not None and item.has_implied_timeout:
+                item = replace(item, body=with_own_timeout(item.body, old.body))
+                entry = checked_config_entry(item.body)
             for_tcp, left_out = _without_http_settings(item.body, entry)
             forms = entry, checked_config_entry(for_tcp) if left_out else entry
             outcome = policy.outcome(
                 exists=old is not None, is_same=old is not None and any(_is_same(form, old) for form in forms)
             )
+            if old is not None and item.has_implied_timeout and _differs_only_in_timeout(item, old):
+                outcome = "updated"  # no user's value is replaced
         except (MalformedJson, InvalidRequest, Refused) as error:
             return Result(item.name, "rejected", str(error))
         if outcome != "unchanged" and is_replicable(entry) and primary():
@@ -95,6 +111,8 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
             reason = f"this datacenter replicates it from {primary()}: import or mirror it there first{override}"
             return Result(item.name, "rejected", reason)
         cas = {"cas": 0 if old is None else old.index}
+        if policy.writes(outcome) and old is not None and is_tcp_service(item.body) and not is_tcp_service(old.body):
+            _delete_timeout_resolver(mesh, stored(RESOLVER).get(f"{RESOLVER}/{entry.name}".lower()))
         if policy.writes(outcome) and (reason := rejection(mesh, "PUT", "/v1/config", item.body, cas)):
             # Consul accepts settings for HTTP on a tcp service, and ignores them.
             if not left_out or rejection(mesh, "PUT", "/v1/config", for_tcp, cas):
@@ -104,6 +122,24 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
         return Result(item.name, outcome, notes if outcome in ("created", "updated") else "")
 
     return with_retries(sorted(items, key=lambda item: entry_rank(item.name)), write)
+
+
+def timeout_entries(mesh: Cluster) -> list[Item]:
+    """Read Mesh's entries that can have a timeout which replaces Consul's default."""
+    return [item for kind in TIMEOUT_KINDS for item in read_entries(mesh, kind)]
+
+
+def _differs_only_in_timeout(item: Item, stored: Item) -> bool:
+    rest = checked_config_entry(without_timeout(item.body))
+    is_rest_same = _is_same(rest, replace(stored, body=without_timeout(stored.body)))
+    return is_rest_same and not _is_same(checked_config_entry(item.body), stored)
+
+
+def _delete_timeout_resolver(mesh: Cluster, resolver: Item | None) -> None:
+    """Delete a resolver that has only Consul's default timeout, because Mesh rejects that for a tcp service."""
+    if resolver is not None and has_only_default_timeout(resolver.body):
+        path = f"/v1/config/{RESOLVER}/{quote(resolver.body['Name'], safe='')}"
+        rejection(mesh, "DELETE", path, None, {"cas": resolver.index})
 
 
 def _without_http_settings(body: Body, entry: ConfigEntry) -> tuple[Body, list[str]]:

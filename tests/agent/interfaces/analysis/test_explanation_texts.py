@@ -132,19 +132,13 @@ async def test_a_diff_names_a_mesh_wide_tcp_that_replaces_the_built_in_auto():
         ConfigEntry("proxy-defaults", "global", {"Config": {"protocol": "http"}}),
     ],
 )
-async def test_a_diff_names_the_limits_that_a_declared_protocol_imposes(declaration):
+async def test_a_declared_protocol_changes_nothing_else_in_a_diff(declaration):
     backend = MemoryBackend()
     await backend.apply(
         EntriesApply(written=(ConfigEntry("proxy-defaults", "global", {"Config": {"protocol": "auto"}}),))
     )
     (change,) = await traffic_changes(backend, [declaration], datacenter="dc1")
-    assert len(change.before) == 1
-    assert change.after[1:] == (
-        "by default, a response must begin within 15s",
-        "by default, a request may be idle for 300s, and a gRPC call or a WebSocket for 3600s",
-        "by default, a caller may have 1024 requests in flight",
-        "by default, a caller may have 1024 connections, and an instance 8192",
-    )
+    assert (len(change.before), len(change.after)) == (1, 1)
 
 
 @pytest.mark.parametrize(
