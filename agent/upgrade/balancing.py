@@ -6,9 +6,9 @@ from typing import Final
 from agent.upgrade.change import Change
 from agent.upgrade.cluster import StoredCluster, service_of
 from mesh.effective.upstream import camel_cased
-from mesh.model.config_entry import SERVICE_TRAFFIC
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.fields import LenientTable
+from mesh.traffic.neutral import SERVICE_TRAFFIC
 from mesh.traffic.service_resources import service_label
 
 _EJECTS: Final = "its outlier detection sets no percentage, and begins to eject one of fewer than ten instances"
@@ -59,7 +59,11 @@ def service_traffic(cluster: StoredCluster) -> Iterator[Change]:
         subject, targets = f"{entry.kind} {entry.name}", LenientTable(entry.body).table("Traffic").table("targets")
         for policy in map(targets.table, targets.plain()):
             outlier, balancing = policy.given("outlier"), policy.given("load_balancing")
-            if outlier is not None and "max_ejection_percent" not in outlier and not outlier.get("always_eject_one_host"):
+            if (
+                outlier is not None
+                and "max_ejection_percent" not in outlier
+                and not outlier.get("always_eject_one_host")
+            ):
                 yield _moved(subject, _EJECTS, f"{_KEEP} max_ejection_percent: 10")
             if balancing is not None and "panic_threshold" not in balancing:
                 text = "its load_balancing no longer turns on panic mode, so unhealthy instances get no calls"

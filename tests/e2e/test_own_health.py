@@ -182,7 +182,9 @@ def test_a_caller_without_its_agent_does_not_reach_the_former_holder_of_a_tag(st
 
 
 @pytest.mark.parametrize("replaces_workers", [False, True], ids=["restart", "upgrade"])
-def test_a_restart_of_the_only_server_fails_no_call_to_its_sole_instance(stack, tmp_path, monkeypatch, replaces_workers):
+def test_a_restart_of_the_only_server_fails_no_call_to_its_sole_instance(
+    stack, tmp_path, monkeypatch, replaces_workers
+):
     server, client = start_cluster(stack, tmp_path, clients=1)
     instance, caller = Instance(server, stack, is_primary=True), Caller(client)
     instance.register()

@@ -339,7 +339,8 @@ class Http2Session(Session):
     """An HTTP/2 session."""
 
     __slots__ = (
-        "_done_at", "_ending", "_received_at", "_replies", "_reported_at", "accepted", "frames", "last_upstream", "link",
+        "_done_at", "_ending", "_received_at", "_replies", "_reported_at", "accepted", "frames", "last_upstream",
+        "link",
     )  # fmt: skip
 
     def __init__(self, accepted: HttpAccepted, path_policy: PathPolicy) -> None:

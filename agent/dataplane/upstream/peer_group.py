@@ -56,7 +56,8 @@ class PeerGroup(PooledTarget):
         return plan
 
     def was_dialed(self, key: str, attempt: Attempt) -> bool:
-        return isinstance(attempt, UpstreamAttempt) and attempt.parent.plan.dialed == key
+        exchange: object = attempt.parent if isinstance(attempt, UpstreamAttempt) else None
+        return isinstance(exchange, Exchange) and exchange.plan.dialed == key
 
     def _choose(self, attempt: Attempt, exchange: Exchange) -> PooledEndpoint | None:
         endpoint = self._prefer_dialed(attempt, exchange)

@@ -97,7 +97,9 @@ async def test_a_warning_fails_an_instance_whose_weight_for_it_is_zero(host):
 
 
 async def test_a_worker_gets_every_network_check_that_can_exclude_the_instance(host):
-    await host.state.add_service(service_definition({"Name": "disk", "Port": 5432, "Check": {"CheckID": "far", **PORT}}))
+    await host.state.add_service(
+        service_definition({"Name": "disk", "Port": 5432, "Check": {"CheckID": "far", **PORT}})
+    )
     await host.state.add_check(check_definition({"ID": "node", "Name": "node", **ROLE}))
     await host.register(ROLE, PORT, {"AliasService": "disk"}, sidecar={"Check": {"CheckID": "extra", **ROLE}})
     own = host.own()
