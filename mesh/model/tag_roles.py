@@ -2,10 +2,15 @@
 
 Any other tag becomes a role only when its sole holder loses it (`mesh.proxy.role`). That is too late for Patroni,
 which stops a primary before it moves the tag. Until then, the catalog looks as if one of two versions had crashed.
+
+The same words also name a branch or the live colour of a deployment. A tag that healthy instances share is no role.
 """
 
 from collections.abc import Iterable
 from typing import Final
+
+from mesh.model.check import ServiceHealth
+from mesh.model.last_resort import rank_of
 
 SOLE_ROLES: Final = frozenset(("primary", "master", "leader", "standby-leader", "active", "writer"))
 ROLES: Final = SOLE_ROLES | {"replica", "standby", "secondary", "follower", "slave", "reader"}
@@ -20,6 +25,11 @@ def _word(tag: str) -> str:
 def is_sole_role(tag: str) -> bool:
     """Return whether a tag states a role that only one instance has at a time."""
     return _word(tag) in SOLE_ROLES
+
+
+def is_shared(holders: Iterable[ServiceHealth]) -> bool:
+    """Return whether several of a tag's holders are healthy. A former primary can keep its tag, but not its health."""
+    return sum(rank_of(row) == "healthy" for row in holders) > 1
 
 
 def roles_in(tags: Iterable[str]) -> frozenset[str]:

@@ -4,6 +4,9 @@ A tag becomes a **role** when its sole holder stays registered and loses it. Som
 (`mesh.model.tag_roles`). While a role has no healthy holder and no failover target, new calls wait
 (`mesh.proxy.hold_queue`). Once another instance has the role, the TCP connections to the former holder close.
 
+Every call by a role has a condition (`mesh.proxy.confirmation`), because a holder that is cut off from the servers
+cannot report that it has lost the tag.
+
 A holder closes its port before the catalog shows that. A connection that has reached no application therefore waits
 too, and tries again at intervals, within the same time limit.
 """
@@ -34,6 +37,8 @@ class Role:
     def update(self, config: RoleConfig, *, is_served: bool) -> None:
         """Take over the target's next configuration. `is_served` is true if it has a healthy endpoint."""
         holders, losers = config.holders, self._have_held.intersection(config.others)
+        if len(self._latest) > 1 and not self.is_role:  # a tag that instances share is removed to drain them
+            losers = set()
         has_lost_sole_holder = len(self._latest) == 1 and self._latest[0] in losers
         self.is_role = config.is_known or (len(holders) <= 1 and (self.is_role or has_lost_sole_holder))
         self.former_holders = losers if self.is_role and holders else set()

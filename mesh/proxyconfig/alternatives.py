@@ -33,8 +33,8 @@ def has_alternative(
 
 def may_lose_role(own_id: str, rows: Sequence[ServiceHealth]) -> bool:
     """Return whether another instance may take over a role of `own_id`. No call must then wait for its next run."""
-    own = (tag for row in rows if endpoint_id(row) == own_id for tag in row.service.tags)
-    return len(rows) > 1 and any(map(is_sole_role, own))
+    own = (tag for row in rows if endpoint_id(row) == own_id for tag in row.service.tags if is_sole_role(tag))
+    return any(tag not in row.service.tags for tag in own for row in rows)
 
 
 def _can_replace(row: ServiceHealth, own: ServiceHealth) -> bool:

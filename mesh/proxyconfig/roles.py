@@ -9,7 +9,7 @@ from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import remote_label
 from mesh.model.host_workloads import HOLD_KEY
-from mesh.model.tag_roles import is_sole_role
+from mesh.model.tag_roles import is_shared, is_sole_role
 from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, RoleConfig
 from mesh.proxyconfig.endpoints import endpoint_id, filter_of, matching_instances
 from mesh.traffic.chain import Instances
@@ -26,7 +26,7 @@ def role_of(
 ) -> RoleConfig | None:
     """Return None unless a group selects by a tag that may be a role. It has selected `holders` from `rows`."""
     tags = _named_tags(group.filter)
-    ordinary = [tag for tag in tags if not is_sole_role(tag)]
+    ordinary = [tag for tag in tags if not is_sole_role(tag) or is_shared(holders)]
     if not tags or (len(holders) > _HOLDERS_MAX and ordinary == tags):
         return None
 

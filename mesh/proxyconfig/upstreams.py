@@ -507,7 +507,7 @@ class UpstreamRender:
                 if endpoint.envoy_rules not in ("", AUDITED) and self._is_denied(instances.service):
                     endpoint = replace(endpoint, denies_caller=True)
                 if _is_closed(row, port) and endpoint.rank in ("healthy", "silent"):
-                    endpoint = replace(endpoint, rank="doubtful", is_guess=endpoint.rank == "silent")
+                    endpoint = replace(endpoint, rank="doubtful")
                 if row.service.kind == TERMINATING_KIND and not _is_named_by(target, instances):
                     if instances.filter:
                         continue  # the gateway would need the subset's name, which a failover group lacks

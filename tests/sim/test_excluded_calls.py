@@ -1,4 +1,9 @@
-"""No call reaches an instance that its checks or its role exclude."""
+"""No call reaches an instance that its checks or its role exclude.
+
+EJECTION_SEEDS=0:10000 runs the long form, as the job `sim-balancer` does at night.
+"""
+
+import os
 
 import pytest
 
@@ -6,7 +11,7 @@ from tests.sim.excluded_calls import Cluster, search
 
 pytestmark = pytest.mark.slow
 
-SEEDS = range(200)
+SEEDS = range(*map(int, os.environ.get("EJECTION_SEEDS", "0:200").split(":")))
 
 
 class Guessing(Cluster):

@@ -63,7 +63,7 @@ OWN_TESTS = {
 }
 SIMULATIONS = {
     "mutants": "tools/mutants",
-    "sim-balancer": "sim/test_ejection_search",
+    "sim-balancer": "sim/test_(ejection_search|excluded_calls)",
     "sim-gossip": "tools/gossip_scenarios",
     "sim-instances": "sim/test_instance_search",
     "sim-slips": "sim/test_slip_search",

@@ -31,10 +31,6 @@ def key_of(config: EndpointConfig) -> str:
     return f"{config.id} {config.address} {config.port}"
 
 
-def _is_guess(config: EndpointConfig) -> bool:
-    return config.is_guess or config.rank == "silent"
-
-
 def _uses_loopback(config: EndpointConfig) -> bool:
     return config.is_on_host and (":" not in config.address or is_dual_stack())
 
@@ -79,7 +75,7 @@ class Endpoint:
         self.removed = False
         self.health = Health(target.ejector, self.key)
         self.health.take_rank(config)
-        self.is_guess = _is_guess(config)
+        self.is_guess = config.is_guess
         self.weight = config.weight
         self.priority = config.priority
         self.locality = config.locality
@@ -103,7 +99,7 @@ class Endpoint:
         if recovered:
             self.joined_at = self.target.reactor.now
         self.health.take_rank(config)
-        self.is_guess = _is_guess(config)
+        self.is_guess = config.is_guess
         self.weight = config.weight
         self.priority = config.priority
         self.locality = config.locality
@@ -190,7 +186,7 @@ class Endpoint:
     def condition(self) -> str:
         """Return the condition for a call now, or "" if the endpoint's health is known. Panic mode needs none."""
         target = self.target
-        if self.is_guess or ((target.is_outdated or target.reactor.agent.is_down) and self.health.eligible):
+        if self.is_guess or ((target.always_confirms or target.reactor.agent.is_down) and self.health.eligible):
             return self.config.condition
         return ""
 

@@ -14,6 +14,10 @@ class RoleHold:
         self.hold = Hold(reactor, service, "has no healthy instance with the caller's tag")
         self._role = Role()
 
+    @property
+    def is_role(self) -> bool:
+        return self._role.is_role
+
     def update(self, config: RoleConfig, target: TargetConfig) -> None:
         role, was_vacant = self._role, self._role.is_vacant
         role.update(config, is_served=any(endpoint.healthy for endpoint in target.endpoints))

@@ -173,7 +173,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
         before, self.config = self.config, config
         now = self.reactor.now
         self.connect_timeout_s, self.waits_if_busy = config.connect_timeout_s, config.waits_if_busy
-        self.pool_policy, self.is_outdated = config.pool, config.is_outdated
+        self.pool_policy, self.always_confirms = config.pool, config.is_outdated
         home = self.home
         self.namespace = None if home is not None and home.is_plain_only and not config.plain else home
         self._is_plain, self._avoids_unhealthy = config.plain, config.avoids_unhealthy
@@ -228,6 +228,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
         else:
             role.update(config.role, config)
             self.role, self.hold = role, role.hold
+            self.always_confirms = self.always_confirms or role.is_role
 
     def has_lost_role(self, endpoint: Endpoint | None) -> bool:
         """Return whether the role by which the target selects has moved from this endpoint to another."""

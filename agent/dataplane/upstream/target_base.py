@@ -52,7 +52,7 @@ class TargetBase(Owner):
         self.keepalive = DEFAULT_KEEPALIVE  # the sidecar's, for whatever `pool_policy` does not set
         self.is_local = False  # the only endpoint is the sidecar's application
         self.confirmer: Confirmer | None = None  # of that application
-        self.is_outdated = False
+        self.always_confirms = False  # even the calls to healthy endpoints have a condition
         self.keeps_version = False  # under `auto`: a request that arrived over HTTP/2 continues over it
         self.multiplexes = False  # HTTP/1.1 requests may share connections, if an endpoint agrees
         self.connect_timeout_s = 0.0

@@ -7,7 +7,14 @@ from msgspec.structs import replace
 
 from agent.dataplane.control import Ack
 from mesh.proxy.confirmation import CHECKS_PASS, OwnHealth, condition_for, metadata_digest, tag_digest
-from mesh.proxy.sidecar_config import EndpointConfig, InboundListener, OutboundListener, TargetConfig, WorkerConfig
+from mesh.proxy.sidecar_config import (
+    EndpointConfig,
+    InboundListener,
+    OutboundListener,
+    RoleConfig,
+    TargetConfig,
+    WorkerConfig,
+)
 from tests.support.host.loopback import loopback_address
 from tests.support.peers import http2_peers
 from tests.support.peers.socket_peers import TIMEOUT_S, Application, Peer, get
@@ -131,6 +138,16 @@ def test_only_a_caller_that_cannot_know_sends_a_condition(instances_of, protocol
     for is_outdated in (False, True, False):
         mesh.apply(failing, is_outdated=is_outdated)
         assert [mesh.call(kind) for _ in range(3)] == [b"" if is_outdated else expected(kind, b"old")] * 3
+
+
+@every_kind_of_call
+def test_a_holder_declines_the_calls_for_a_role_whose_loss_the_caller_has_not_learned(instances_of, protocol, kind):
+    mesh = instances_of(protocol)
+    mesh.start(kind, "old")
+    role = RoleConfig(holders=("n0/api",), others=(), is_known=True, requests_s=0, connections_s=0)
+    for tag, wanted in (("primary", expected(kind, b"old")), ("replica", b"")):
+        mesh.apply(({"condition": PRIMARY}, OwnHealth(passes=True, tags=(tag,))), role=role)
+        assert mesh.call(kind) == wanted
 
 
 @every_kind_of_call

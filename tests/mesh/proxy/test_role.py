@@ -51,6 +51,10 @@ def test_a_known_role_follows_a_switchover_in_which_the_former_holder_loses_the_
     assert states == [(False, ""), (True, ""), (True, ""), (False, ""), (False, "a")]
 
 
+def test_a_known_word_closes_no_connection_when_one_of_its_holders_is_drained():
+    assert not after("b/a", is_known=True, role=after("ab/c")).former_holders
+
+
 def test_connections_retry_a_closed_port_within_one_limit_for_all():
     role = after("a/b", is_known=True)
     assert [role.retry_delay(now) for now in range(12)] == [RETRY_S] * 10 + [0, 0]

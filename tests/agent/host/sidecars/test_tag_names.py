@@ -113,6 +113,15 @@ def test_a_subset_by_tag_lists_the_instances_with_and_without_it(expression, wan
     assert (role and ([one[:2] for one in role.holders], [one[:2] for one in role.others], role.is_known)) == wanted
 
 
+@pytest.mark.parametrize("count", [2, 3])
+def test_a_word_that_healthy_instances_share_is_no_role(count):
+    rows = [pg(1, "primary", "v1"), *(pg(2 + n, "primary", "v2") for n in range(count - 1)), pg(9, "replica")]
+    listener = rendered(rows, default_subset('"v1" in Service.Tags'))[ADDRESSES["primary"]]
+    assert called(listener) == ["n1"]
+    role = rendered(rows)[ADDRESSES["primary"]].target.role
+    assert not (role and role.is_known)
+
+
 def test_an_instances_own_address_follows_no_role():
     rows = [pg(1, "primary", meta={DISCOVERED_KEY: "5432"}), pg(2, "replica")]
     listeners = rendered(rows, default_subset('"primary" in Service.Tags'))
@@ -142,6 +151,7 @@ def test_connections_to_a_vacant_role_are_refused_only_for_a_caller_that_never_r
         ("primary", "replica", False, True),
         ("replica", "primary", False, False),
         ("replica", "replica", True, False),
+        ("master", "master", True, False),
         ("v1", "v2", True, False),
     ],
 )
