@@ -510,6 +510,7 @@ class Agent:
             has_leader=cluster.has_leader,
             lag_s=cluster.lag_s,
             host_token=cluster.host_token,
+            gossip=cluster.gossip,
         )
         cluster.subscribe(host.handle_event)
         cluster.settle = host.propagation.settle

@@ -25,6 +25,7 @@ last configuration when its agent disconnects.
 | `Usage()` | `UsageReply(idle_s)`: the services that its transparent sidecars use |
 | `FindOutdated(request)` | `OutdatedReply(connections)`: those that use an old protocol or route |
 | `ProbeHosts(addresses)` | `Ack(version)`, then it closes the connections to these hosts that get no response |
+| `AbandonPeers(peers)` | `Ack(version)`: it has closed the connections to these peers that are still silent |
 | `Answer(number, data)` | `Ack(version)` |
 | `ListConnections(...)` | `ConnectionsReply(page)`: open connections, with the inputs of authorization |
 | `CloseConnections(closures)` | `Ack(version)`: it has ended those of the last page, or will after their delay |
@@ -32,6 +33,7 @@ last configuration when its agent disconnects.
 Some messages are not replies. After the first `Usage` on a connection, the worker sends `Demand()` whenever it needs a
 service that is not loaded. After a `Ping` with `answers`, it sends the requests of its filters as `Ask(number, data)`.
 It sends a `Load` for each `Ping` with `reports_load`, and from then on also every second while it is not quiet.
+After a `Ping` with `reports_silent_peers`, it sends `SilentPeers` every second while connections wait for any.
 After a `ListConnections`, it sends one `CallsAdmitted()` if a call has begun that the list may lack.
 
 `ListConnections`, `CloseConnections`, their replies and `CallsAdmitted` are permanent (`mesh.proxy.open_connections`).
@@ -54,6 +56,7 @@ from mesh.model.pairs import Pair
 from mesh.proxy.description import Description
 from mesh.proxy.hold_report import HoldReport
 from mesh.proxy.istio_metrics import Increase
+from mesh.proxy.lost_peers import SilentPeer
 from mesh.proxy.open_connections import Closure, ConnectionPage
 from mesh.proxy.outdated import OutdatedConnections, OutdatedRequest
 from mesh.proxy.retention import Build, RetentionStatus
@@ -92,6 +95,7 @@ class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     ticket_secret: bytes = b""
     answers: bool = False  # the agent accepts `Ask` on this connection
     reports_load: bool = False  # the agent accepts `Load` on this connection
+    reports_silent_peers: bool = False  # the agent accepts `SilentPeers` on this connection
     reconnects: bool = False  # the worker asks its HTTP clients to reconnect, which moves them to other workers
     keeps_replaced: bool = False  # a retained worker of `PREVIOUS` drains unless a connection's first request has it
     host_secret: bytes = b""  # see `agent.dataplane.tls.host_certificates`
@@ -196,6 +200,12 @@ class ProbeHosts(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     addresses: tuple[str, ...]
     nodes: tuple[str, ...] = ()
+
+
+class AbandonPeers(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """The agent's decision that these of a worker's `SilentPeers` are lost."""
+
+    peers: tuple[SilentPeer, ...]
 
 
 class FindOutdated(msgspec.Struct, frozen=True, tag=True):
@@ -325,6 +335,12 @@ class CallsAdmitted(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A notification that the worker's own rules have admitted a call since the last list of connections began."""
 
 
+class SilentPeers(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A notification that connections wait for these peers. The agent may follow up with `AbandonPeers`."""
+
+    peers: tuple[SilentPeer, ...]
+
+
 class Demand(msgspec.Struct, frozen=True, tag=True):
     """A notification that a connection needs a service that is not loaded. The agent follows up with `Usage`."""
 
@@ -362,6 +378,7 @@ Request = (
     | EndTap
     | Usage
     | ProbeHosts
+    | AbandonPeers
     | FindOutdated
     | Answer
     | ListConnections
@@ -386,6 +403,7 @@ Reply = (
     | Load
     | ConnectionsReply
     | CallsAdmitted
+    | SilentPeers
 )
 
 REQUESTS: Codec[Request] = Codec(Request)

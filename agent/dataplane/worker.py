@@ -38,6 +38,7 @@ from agent.dataplane.control import (
     ListConnections,
     Ping,
     Reply,
+    SilentPeers,
     Stats,
     Usage,
     UsageReply,
@@ -62,6 +63,7 @@ from agent.dataplane.process.startup import (
     reap_children,
     wait_for_launch,
 )
+from agent.dataplane.silent_peers import review_silent_peers
 from agent.dataplane.tables import DEPARTED_IDLE_S, Tables
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, interval_from_environment
 from agent.system.garbage import GrowthCollector, postpone_old_objects
@@ -126,6 +128,8 @@ class Worker:
         self._load_due = trio.Event()
         self._reviewer: DescriptorStream | None = None  # the control connection that listed the connections last
         self._admitted = trio.Event()
+        self._silence_subscriber: DescriptorStream | None = None  # the one that asked for `SilentPeers` last
+        self._silence_due = trio.Event()
 
     async def run(self, listener: trio.SocketListener) -> None:
         """Serve until the agent or a signal requests a drain, then drain and remove the control socket."""
@@ -140,6 +144,7 @@ class Worker:
             nursery.start_soon(self._announce_demand)
             nursery.start_soon(self._announce_load)
             nursery.start_soon(self._announce_admitted)
+            nursery.start_soon(self._announce_silent_peers)
             nursery.start_soon(self._requests.run)
             nursery.start_soon(self._checks.run)
             nursery.start_soon(self._release_memory)
@@ -204,6 +209,8 @@ class Worker:
         self._tables.close_expired()
         if self._tables.listed.has_admitted():
             self._admitted.set()
+        if self._reactor.has_silent_peers and self._silence_subscriber is not None:
+            self._silence_due.set()
         self._tables.collect_pairs()
         self._tables.flush_logs()
         self._tables.taps.expire()
@@ -245,6 +252,13 @@ class Worker:
             self._admitted = trio.Event()
             if self._reviewer is not None:
                 await self._notify(self._reviewer, CallsAdmitted())
+
+    async def _announce_silent_peers(self) -> None:
+        while True:
+            await self._silence_due.wait()
+            self._silence_due = trio.Event()
+            if self._silence_subscriber is not None and (peers := review_silent_peers(self._reactor, ())):
+                await self._notify(self._silence_subscriber, SilentPeers(peers=peers))
 
     async def _notify(self, frames: DescriptorStream, message: Reply) -> None:
         try:
@@ -334,6 +348,8 @@ class Worker:
             while (data := await reader.read()) is not None:
                 request = REQUESTS.decode(data)
                 self._take_over(scope)
+                if isinstance(request, Ping) and request.reports_silent_peers:
+                    self._silence_subscriber = frames
                 sockets: tuple[socket.socket, ...] = ()
                 match request:
                     case Adopt(keys=keys):
@@ -368,6 +384,8 @@ class Worker:
                 await self._send(frames, reply, sockets)
         finally:
             frames.discard()
+            if self._silence_subscriber is frames:
+                self._silence_subscriber = None
             if self._load_subscriber is frames and not self._shutdown.draining:
                 for _, sock in self._tables.listening():
                     spread(sock)  # the agent may have died while the group was shrinking

@@ -30,6 +30,7 @@ from agent.host.checks.runner import CheckRunner
 from agent.host.gateways import GatewayHost, GatewayManager
 from agent.host.gateways.tokens import GatewayTokens
 from agent.host.gateways.user_api import UserApiServers
+from agent.host.lost_peers import Gossip, LostPeers
 from agent.host.propagation import HostPropagation
 from agent.host.proxy_monitor import ProxyMonitor
 from agent.host.services.auto_sidecars import AutoSidecars, parse_auto_sidecars
@@ -156,6 +157,7 @@ class Host:
         has_leader: Callable[[], bool],
         lag_s: Callable[[], float],
         host_token: HostToken,
+        gossip: Gossip,
     ) -> None:
         self._host_token = host_token
         self._config = config
@@ -222,6 +224,9 @@ class Host:
         self.sidecars: SidecarManager = self._make_sidecars(backend, acls_enforced)
         self.gateways = self._make_gateways(backend, acls_enforced, servers)
         self._set_up_monitoring(backend, time, polls, cluster_size)
+        self._lost_peers = LostPeers(
+            gossip, backend, lambda name: self.sidecars.instances(name) or self.gateways.instances(name)
+        )
         self._configured_services: set[str] = set()  # IDs from configuration files
         self._configured_checks: set[str] = set()
         self._is_stopping = False
@@ -600,6 +605,8 @@ class Host:
             nursery.start_soon(self._keep_running, "proxy monitor", self.proxies.run)
             nursery.start_soon(self._keep_running, "JWKS fetcher", self.key_sets.run)
             nursery.start_soon(self._keep_running, "failed host reporter", self._failed_hosts.run)
+            find_lost_peers = partial(self.workers.silent_peers.run, self._lost_peers.among)
+            nursery.start_soon(self._keep_running, "lost peer finder", find_lost_peers)
             nursery.start_soon(self._keep_running, "edge reporter", self._edges.run)
             nursery.start_soon(self._keep_running, "traffic history", self.traffic.run)
             report_pairs = partial(self.pairs.run, self._runtime.random_source("pairs"))

@@ -11,6 +11,7 @@ import trio
 
 from agent.dataplane.control import (
     PROTOCOL,
+    AbandonPeers,
     Ack,
     CloseConnections,
     Configure,
@@ -48,6 +49,7 @@ from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.memory import resident_bytes
 from agent.dataplane.process.retainer import Retainer
 from agent.dataplane.process.shutdown import Shutdown
+from agent.dataplane.silent_peers import review_silent_peers
 from agent.dataplane.tables import Tables
 from agent.dataplane.telemetry.exposition import Exposition
 from agent.dataplane.telemetry.metrics import Sample
@@ -77,6 +79,7 @@ SimpleRequest = (
     | Drain
     | Retain
     | ProbeHosts
+    | AbandonPeers
     | FindOutdated
     | ListConnections
     | CloseConnections
@@ -136,6 +139,9 @@ class Responder:
                 return Ack(self._tables.config.version)
             case ProbeHosts(addresses=addresses, nodes=nodes):
                 probe_hosts(self._reactor, (*addresses, *self._tables.addresses_on(nodes)))
+                return Ack(self._tables.config.version)
+            case AbandonPeers(peers=peers):
+                review_silent_peers(self._reactor, peers)
                 return Ack(self._tables.config.version)
             case FindOutdated(request=outdated):
                 return OutdatedReply(self._tables.outdated(outdated))

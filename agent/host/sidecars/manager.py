@@ -59,6 +59,7 @@ from agent.system.turn import Turn
 from mesh.causes import Cause, Caused, as_caused, restate
 from mesh.effective.config import EffectiveConfig
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
+from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import Intention
 from mesh.model.neighbours import SharedNetworks
@@ -417,6 +418,10 @@ class SidecarManager:
         """Return what callers know of a recorded service on this `node`. `Standby` follows the queries for that."""
         subsets = partial(subsets_of, service, node, self._cluster.subset_filters(service))
         return CallerView(announced=self._cluster.announced_ports(service), subsets_of=subsets)
+
+    def instances(self, service: str) -> tuple[ServiceHealth, ...]:
+        """Return the instances of a service that a sidecar calls, even while no server responds."""
+        return self._cluster.instances(service)
 
     def has_alternative(self, proxy_id: str) -> bool:
         """Return whether a workload's callers can use another instance. `Standby` follows the queries for that."""

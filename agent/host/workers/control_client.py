@@ -27,6 +27,7 @@ from agent.dataplane.control import (
     Reconfigure,
     Reply,
     Request,
+    SilentPeers,
     frame,
 )
 from agent.dataplane.descriptors import DescriptorStream
@@ -66,6 +67,7 @@ class ControlClient:
         self.on_ask: Callable[[Ask], None] | None = None
         self.on_load: Callable[[Load], None] = lambda _: None
         self.on_admitted: Callable[[], None] = lambda: None
+        self.on_silent_peers: Callable[[SilentPeers], None] = lambda _: None
         self.over = trio.Event()  # set when the connection closes; further calls raise Unreachable
 
     @property
@@ -106,6 +108,9 @@ class ControlClient:
                     continue
                 if isinstance(reply, CallsAdmitted):
                     self.on_admitted()
+                    continue
+                if isinstance(reply, SilentPeers):
+                    self.on_silent_peers(reply)
                     continue
                 if isinstance(reply, Ask):
                     if self.on_ask is not None:

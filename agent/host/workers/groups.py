@@ -17,6 +17,7 @@ from agent.host.workers.external_traffic import ExternalTraffic
 from agent.host.workers.metrics import WorkerMetrics
 from agent.host.workers.place import Worker
 from agent.host.workers.process import stored_groups
+from agent.host.workers.silent_peers import SilentPeerReports
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.netns.client import BrokerClient
 from agent.system.runtime import Runtime
@@ -45,6 +46,7 @@ class HostWorkers:
         self._data_dir = data_dir
         self._metrics = WorkerMetrics()
         self.restarts = self._metrics.restarts
+        self.silent_peers = SilentPeerReports()
         self._supervisor = partial(
             WorkerSupervisor,
             runtime=runtime,
@@ -54,6 +56,7 @@ class HostWorkers:
             drain_time_s=drain_time_s,
             clock_ahead_s=clock_ahead_s,
             metrics=self._metrics,
+            silent_peers=self.silent_peers,
             before_drain=before_drain,
             host_secret=HostSecret(),
             scales=scales,

@@ -16,6 +16,7 @@ from agent.dataplane.control import Drain, Ping, Pong
 from agent.host.workers.control_client import ControlClient, connect
 from agent.host.workers.metrics import WorkerMetrics
 from agent.host.workers.place import CALL_TIMEOUT_S, HUNG_S, Worker
+from agent.host.workers.silent_peers import SilentPeerReports
 from agent.system.polling import poll_until
 from mesh.errors import LimitExceeded, Unreachable
 from mesh.proxy.retention import DRAIN_S
@@ -31,7 +32,14 @@ Follow = Callable[..., Awaitable[None]]  # takes a worker and a `task_status`, a
 class ReplacedWorkers:
     """The replaced workers of one group. `follow` is started for each of their control connections."""
 
-    def __init__(self, metrics: WorkerMetrics, clock_ahead_s: Callable[[], float], follow: Follow) -> None:
+    def __init__(
+        self,
+        metrics: WorkerMetrics,
+        clock_ahead_s: Callable[[], float],
+        follow: Follow,
+        silent_peers: SilentPeerReports,
+    ) -> None:
+        self._silent_peers = silent_peers
         self._metrics = metrics
         self._clock_ahead_s = clock_ahead_s
         self._follow = follow
@@ -92,6 +100,7 @@ class ReplacedWorkers:
         if client.pid != worker.pid:
             client.close()
             return False
+        self._silent_peers.follow(client)
         await nursery.start(client.run)
         await self._ping(worker, client)  # without this first request, a retained worker of PREVIOUS would drain
         worker.client = client  # from here on, other tasks send requests too
@@ -116,8 +125,9 @@ class ReplacedWorkers:
 
     async def _ping(self, worker: Worker, client: ControlClient) -> None:
         """Update a worker's status. One that hangs is killed, because no deny could be enforced on it."""
+        ping = Ping(clock_ahead_s=self._clock_ahead_s(), keeps_replaced=True, reports_silent_peers=True)
         try:
-            pong = await client.call(Ping(clock_ahead_s=self._clock_ahead_s(), keeps_replaced=True), timeout_s=HUNG_S)
+            pong = await client.call(ping, timeout_s=HUNG_S)
         except Unreachable as error:
             if not client.over.is_set():
                 worker.kill(str(error))

@@ -35,6 +35,7 @@ from agent.host.workers.relay import Handler, relay_requests
 from agent.host.workers.replaced import ReplacedWorkers
 from agent.host.workers.rollout import configure_worker
 from agent.host.workers.scaler import Scaler
+from agent.host.workers.silent_peers import SilentPeerReports
 from agent.host.workers.socket_table import SocketTable
 from agent.host.workers.usage import ServiceUsage
 from agent.system.backoff import Backoff
@@ -85,6 +86,7 @@ class WorkerSupervisor:
         clock_ahead_s: Callable[[], float] = float,
         group: str = "",
         metrics: WorkerMetrics | None = None,
+        silent_peers: SilentPeerReports | None = None,
         broker: BrokerClient | None = None,
         before_drain: BeforeDrain | None = None,
         host_secret: HostSecret | None = None,
@@ -96,8 +98,8 @@ class WorkerSupervisor:
         If `data_dir` is None, workers exit with the agent, because no later agent could find them. `drain_time_s` is
         the longest time that a replaced worker may drain. `clock_ahead_s` is a function that returns how many seconds
         the servers' clock is ahead of this host's; the workers receive this offset with each ping. `group` is as in
-        `WorkerDirectory`. The supervisors of a host share their `metrics`. `broker` provides the sockets of other
-        network namespaces, and the supervisor runs it.
+        `WorkerDirectory`. The supervisors of a host share their `metrics` and `silent_peers`. `broker` provides the
+        sockets of other network namespaces, and the supervisor runs it.
         With `scales`, `workers` is the maximum, and the number follows the load.
         With `has_drain_time`, `drain_time_s` also applies to the workers that an upgrade replaces.
         """
@@ -113,7 +115,8 @@ class WorkerSupervisor:
         self.usage = ServiceUsage()
         self._metrics = metrics or WorkerMetrics()
         self._enforcer = Enforcer(clock_ahead_s)
-        self._replaced = ReplacedWorkers(self._metrics, clock_ahead_s, self._enforcer.follow)
+        self._silent_peers = silent_peers or SilentPeerReports()
+        self._replaced = ReplacedWorkers(self._metrics, clock_ahead_s, self._enforcer.follow, self._silent_peers)
         self._drainer = Drainer(
             drain_time_s, self._metrics, before_drain, replaced=self._replaced, has_drain_time=has_drain_time
         )
@@ -522,6 +525,7 @@ class WorkerSupervisor:
         """Ping the worker until it fails or its connection closes. Raises Unreachable if it does not respond."""
         self._relay(worker.client)  # for an adopted worker
         self._sockets.steer(to_one=False)  # as a worker does when it is disconnected; the scaler then steers again
+        self._silent_peers.follow(worker.client)
         worker.client.on_load = partial(self._scaler.receive, worker)
         self._scaler.receive(worker, Load())  # its silence counts from here
         while not worker.failure:
@@ -531,6 +535,7 @@ class WorkerSupervisor:
                 clock_ahead_s=self._clock_ahead_s(),
                 ticket_secret=self._tickets.current(trio.current_time()),
                 reports_load=self._scaler.is_enabled,
+                reports_silent_peers=True,
                 host_secret=self._host_secret.value,
             )
             pong = await worker.client.call(ping, timeout_s=PING_TIMEOUT_S)
