@@ -44,6 +44,7 @@ from agent.host.services.records import ServiceRecords
 from agent.host.services.registrants import FILE as REGISTRANTS_FILE
 from agent.host.services.registrants import Registrants
 from agent.host.services.synchronizer import Synchronizer
+from agent.host.services.tag_overrides import TagOverrides
 from agent.host.sidecars import HostInputs, Problem, SidecarManager
 from agent.host.sidecars.boot_gate import BootGate
 from agent.host.sidecars.divided import DividedPlane
@@ -204,6 +205,7 @@ class Host:
             acls_enforced=acls_enforced,
         )
         self._synchronizer = self._make_synchronizer(backend, cluster_size)
+        self._tag_overrides = TagOverrides(self.state, backend, self._synchronizer.tags_changed)
         self.propagation: HostPropagation = HostPropagation(self, self._synchronizer, backend)
         self._local = LocalInstances(
             self.state, self.owners, lambda: self.node, self._is_denied, self.observed.added_to
@@ -594,6 +596,8 @@ class Host:
             nursery.start_soon(self._keep_running, "certificates", tracked(self.credentials.run))
             nursery.start_soon(self._keep_running, "checks", self.checks.run)
             nursery.start_soon(self._run_synchronizer)
+            follow_tags = partial(self._tag_overrides.run, self._runtime.random_source("tags"))
+            nursery.start_soon(self._keep_running, "tag overrides", follow_tags)
             nursery.start_soon(self._keep_running, "local files", self.state.store_deferred)
             nursery.start_soon(self._keep_running, "proxy owners", self.owners.run)
             nursery.start_soon(self._keep_running, "open ports", self.observed.run)

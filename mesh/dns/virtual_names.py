@@ -7,14 +7,14 @@ from mesh.model.ports import served_ports
 from mesh.model.query import GetVirtualIp, ListServiceHealth, of_peer
 from mesh.model.remotes import Origin
 from mesh.model.steps import Steps, yield_query
-from mesh.model.tag_roles import roles_in
+from mesh.model.tag_roles import has_follower_role, roles_in
 
 
 def virtual_address(names: Sequence[str], peer: str) -> Steps[str]:
     """Return the virtual IP for the labels before `virtual`, or "" if the name does not exist.
 
     As in Consul, a label that is no tag stands for the whole service, such as the name of a port or of a bucket. A tag
-    without an address must not, and neither must a misspelled role.
+    without an address must not, and neither must a misspelled role of a service with replicas.
     """
     service, label = names[-1], ".".join(names[:-1])
     row = yield from yield_query(GetVirtualIp(remote_label(service, Origin(peer=peer))))
@@ -29,4 +29,5 @@ def virtual_address(names: Sequence[str], peer: str) -> Steps[str]:
         return row.address
     applications = yield from yield_query(of_peer(peer, ListServiceHealth(service)))
     tags = {tag.lower() for instance in (*sidecars, *applications) for tag in instance.service.tags}
-    return "" if label in tags or roles_in((label, *tags, *dict(row.tags))) else row.address
+    may_be_role = roles_in((label,)) or has_follower_role((*tags, *dict(row.tags)))
+    return "" if label in tags or may_be_role else row.address

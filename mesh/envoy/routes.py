@@ -31,6 +31,7 @@ from mesh.http.path_policy import HIDDEN_DOTS
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.app_unreachable import UNREACHED
 from mesh.proxy.conditions import Listener, decide
+from mesh.proxy.confirmation import CONDITION_HEADER
 from mesh.proxy.route_matching import normalized_match
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.effective import forward_all
@@ -60,7 +61,8 @@ def add_routes(builder: Builder, name: str, config: ListenerConfig) -> None:
     request, response = table.request_headers, table.response_headers
     if http.honors_envoy_headers:  # Envoy adds one of these when it decides whether a request is internal
         request = replace(request, remove=(*request.remove, "x-envoy-internal", "x-envoy-external-address"))
-    # No application may send or receive the marker. Envoy adds its own to a local reply after this removal.
+    # No application may send or receive these. Envoy adds its own marker to a local reply after this removal.
+    request = replace(request, remove=(*request.remove, CONDITION_HEADER.decode()))
     response = replace(response, remove=(*response.remove, UNREACHED.decode()))
     if not http.adds_timing_headers:
         response = replace(response, remove=(*response.remove, "x-envoy-upstream-service-time"))

@@ -9,11 +9,13 @@ The same words also name a branch or the live colour of a deployment. A tag that
 from collections.abc import Iterable
 from typing import Final
 
-from mesh.model.check import ServiceHealth
+from mesh.model.cause_sentences import cause_of
+from mesh.model.check import SERF_HEALTH_ID, ServiceHealth
 from mesh.model.last_resort import rank_of
 
 SOLE_ROLES: Final = frozenset(("primary", "master", "leader", "standby-leader", "active", "writer"))
-ROLES: Final = SOLE_ROLES | {"replica", "standby", "secondary", "follower", "slave", "reader"}
+FOLLOWER_ROLES: Final = frozenset(("replica", "standby", "secondary", "follower", "slave", "reader"))
+ROLES: Final = SOLE_ROLES | FOLLOWER_ROLES
 
 
 def _word(tag: str) -> str:
@@ -30,6 +32,18 @@ def is_sole_role(tag: str) -> bool:
 def is_shared(holders: Iterable[ServiceHealth]) -> bool:
     """Return whether several of a tag's holders are healthy. A former primary can keep its tag, but not its health."""
     return sum(rank_of(row) == "healthy" for row in holders) > 1
+
+
+def has_outdated_tags(row: ServiceHealth) -> bool:
+    """Return whether an instance keeps its last tags because it has stopped or deregistered, or its agent is silent."""
+    critical = (check for check in row.checks if check.status == "critical")
+    return any(
+        check.check_id == SERF_HEALTH_ID or cause_of(check) in ("stopping", "unregistered") for check in critical
+    )
+
+
+def has_follower_role(tags: Iterable[str]) -> bool:
+    return not FOLLOWER_ROLES.isdisjoint(map(_word, tags))
 
 
 def roles_in(tags: Iterable[str]) -> frozenset[str]:

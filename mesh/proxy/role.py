@@ -37,8 +37,8 @@ class Role:
     def update(self, config: RoleConfig, *, is_served: bool) -> None:
         """Take over the target's next configuration. `is_served` is true if it has a healthy endpoint."""
         holders, losers = config.holders, self._have_held.intersection(config.others)
-        if len(self._latest) > 1 and not self.is_role:  # a tag that instances share is removed to drain them
-            losers = set()
+        if len(self._latest) > 1 and not self.is_role:  # losing a shared tag is a drain, unless it makes a replica
+            losers = losers.intersection(config.followers)
         has_lost_sole_holder = len(self._latest) == 1 and self._latest[0] in losers
         self.is_role = config.is_known or (len(holders) <= 1 and (self.is_role or has_lost_sole_holder))
         self.former_holders = losers if self.is_role and holders else set()

@@ -169,6 +169,7 @@ class RoleConfig(msgspec.Struct, frozen=True, kw_only=True):
     is_known: bool  # the tag is a role from the start
     requests_s: float
     connections_s: float
+    followers: tuple[str, ...] = ()  # those of `others` with a tag such as `replica`
 
 
 class TargetConfig(msgspec.Struct, frozen=True):

@@ -9,8 +9,8 @@ from mesh.errors import ConfigError, InvalidRequest
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import remote_label
 from mesh.model.host_workloads import HOLD_KEY
-from mesh.model.tag_roles import is_shared, is_sole_role
-from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, RoleConfig
+from mesh.model.tag_roles import has_follower_role, has_outdated_tags, is_shared, is_sole_role
+from mesh.proxy.sidecar_config import VIA, EndpointConfig, OutboundListener, RoleConfig
 from mesh.proxyconfig.endpoints import endpoint_id, filter_of, matching_instances
 from mesh.traffic.chain import Instances
 
@@ -41,12 +41,14 @@ def role_of(
         return None
     own = _ids(holders, group)
     others = sorted({*candidates} - {*own})
-    if not (candidates and (is_known or others)):
+    if not (candidates and (is_known or others or any(map(is_sole_role, tags)))):
         return None
+    followers = _ids([row for row in rows if has_follower_role(row.service.tags)], group)
     requests_ms, connections_ms = (0, 0) if any(row.service.meta.get(HOLD_KEY) == "false" for row in rows) else hold_ms
     return RoleConfig(
         holders=tuple(own),
         others=tuple(others),
+        followers=tuple(sorted({*followers} & {*others})),
         is_known=is_known,
         requests_s=requests_ms / 1000,
         connections_s=connections_ms / 1000,
@@ -69,16 +71,19 @@ def _ids(rows: Sequence[ServiceHealth], group: Instances) -> list[str]:
     return [remote_label(endpoint_id(row), group.origin) for row in rows]
 
 
-def without_stopped_holders(endpoints: Sequence[EndpointConfig], role: RoleConfig | None) -> tuple[EndpointConfig, ...]:
+def without_stopped_holders(
+    endpoints: Sequence[EndpointConfig], role: RoleConfig | None, group: Instances, holders: Sequence[ServiceHealth]
+) -> tuple[EndpointConfig, ...]:
     """Make no last resort of a unit that stops or has deregistered, if another instance can take over its role.
 
     Such a unit keeps its last tags, but it may return as a replica.
     """
     if role is None or not role.is_known or len(role.holders) + len(role.others) < 2:
         return tuple(endpoints)
+    stopped = _ids([row for row in holders if has_outdated_tags(row)], group)
     return tuple(
         replace(endpoint, rank="unready")
-        if endpoint.priority == 0 and endpoint.rank in ("starting", "stopping")
+        if endpoint.id.partition(VIA)[0] in stopped and endpoint.rank in ("starting", "stopping")
         else endpoint
         for endpoint in endpoints
     )

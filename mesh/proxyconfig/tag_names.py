@@ -1,8 +1,8 @@
 """The calls to a name such as `primary.pg.virtual.consul`, which reach only instances with that tag.
 
 The service's routes and policies apply, and each group of instances is narrowed to the tag. The caller has chosen the
-tag, so it overrides a subset in which no instance has it. A role with one holder overrides every subset, because an
-unreachable former holder keeps its tag.
+tag, so it overrides a subset in which no instance has it. For a role, an instance that may only have kept the tag does
+not count.
 """
 
 from collections.abc import Mapping, Sequence
@@ -13,7 +13,7 @@ from msgspec.structs import replace
 from mesh.errors import ConfigError
 from mesh.model.catalog import TERMINATING_KIND
 from mesh.model.check import ServiceHealth
-from mesh.model.tag_roles import is_shared, is_sole_role
+from mesh.model.tag_roles import has_outdated_tags, is_sole_role
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
 from mesh.proxyconfig.endpoints import is_instance, matching_instances
 from mesh.proxyconfig.upstreams import UpstreamInputs
@@ -45,8 +45,8 @@ def _chain_for_tag(chain: Chain, tag: str, instances: _Rows, datacenter: str) ->
 def _with_tag(group: Instances, tag: str, rows: Sequence[ServiceHealth], datacenter: str) -> Instances:
     spellings = {tag, *(own for row in rows for own in row.service.tags if own.isascii() and own.lower() == tag)}
     expression = " or ".join(f'"{spelling}" in Service.Tags' for spelling in sorted(spellings))
-    is_role = is_sole_role(tag) and not is_shared(row for row in rows if not spellings.isdisjoint(row.service.tags))
-    if group.filter and not is_role:
+    if group.filter:
+        rows = [row for row in rows if not (is_sole_role(tag) and has_outdated_tags(row))]
         both = f"({expression}) and ({group.filter})"
         with suppress(ConfigError):  # the listener of the service itself reports that
             if matching_instances(rows, both, group.elsewhere or datacenter):

@@ -456,7 +456,7 @@ class UpstreamRender:
         first = target.instances[0]
         rows = self._known.instances.get(first.label, ())
         role = role_of(first, selected[0], rows, self._here.datacenter, self._here.hold_ms)
-        endpoints = without_stopped_holders(endpoints, role)
+        endpoints = without_stopped_holders(endpoints, role, first, selected[0])
         if may_carry_http(protocol):  # a sidecar that relays requests would not see their condition
             is_tcp = not may_carry_http(self.ports.protocol(port))
             relaying = {endpoint_id(row) for rows in selected for row in rows if declares_tcp(row)}

@@ -88,7 +88,7 @@ def test_rewrites_header_edits_and_routes_to_another_service_are_authorized(mesh
 @run_on(BOTH)
 def test_an_envoy_without_a_declared_protocol_denies_by_closing_the_connection(mesh, apply):
     apply(manifest("VirtualService", {"hosts": ["api"], "http": [route("/vault", "vault"), route("/")]}))
-    mesh.wait(lambda: ENVOY_RULES_KEY in json.loads(mesh.agent.get("/v1/health/connect/vault"))[0]["Service"]["Meta"])
+    mesh.wait(lambda: json.loads(mesh.agent.get("/v1/health/connect/vault"))[0]["Service"]["Meta"].get(ENVOY_RULES_KEY))
     assert_agree(mesh, "/vault", 503)
     assert "for a 403, set the service's protocol to http" in explained(mesh, "/vault")["DecidedBy"]
 

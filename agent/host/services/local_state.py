@@ -758,14 +758,18 @@ class LocalState:
             self._notify(changed)
 
     def adopt_tags(self, service_id: str, tags: tuple[str, ...]) -> None:
-        """Replace a local service's tags with `tags` from the catalog. For services with `enable_tag_override`."""
-        key = fold(service_id)
-        entry = self._services[key]
-        service = replace(entry.stored.service, tags=tags)
-        self._services[key] = replace(entry, stored=replace(entry.stored, service=service))
-        for check_key, check in self._checks_with(key).items():
-            self._checks[check_key] = replace(check, row=_of_service(check.row, service))
-        self._notify((key,), redefined=True)
+        """Give a service with `enable_tag_override` the catalog's tags, and also its sidecar, if that had the same."""
+        keys = [own := fold(service_id)]
+        sidecar, former = self._services.get(own + SIDECAR_SUFFIX), self._services[own].stored.service.tags
+        if sidecar and fold(sidecar.stored.sidecar_of) == own and sidecar.stored.service.tags == former:
+            keys.append(own + SIDECAR_SUFFIX)
+        for key in keys:
+            entry = self._services[key]
+            service = replace(entry.stored.service, tags=tags)
+            self._services[key] = replace(entry, stored=replace(entry.stored, service=service))
+            for check_key, check in self._checks_with(key).items():
+                self._checks[check_key] = replace(check, row=_of_service(check.row, service))
+        self._notify(keys, redefined=True)
 
     def set_meta(self, service_id: str, name: str, value: str) -> None:
         """Set one pair of a service's metadata until its next registration, or with "" remove it."""

@@ -181,6 +181,12 @@ class Synchronizer:
         self._must_read = True
         self.server_appeared()
 
+    def tags_changed(self) -> None:
+        """Run a full sync now, because the catalog has other tags for a service with `enable_tag_override`."""
+        self._must_read = True
+        self._sync_within(0.0)
+        self._wake()
+
     def node_changed(self) -> None:
         """Schedule a catalog update of this node's own entry, for example after its metadata has changed."""
         self.refresh("")
@@ -278,6 +284,8 @@ class Synchronizer:
             scale = cluster_scale(self._cluster_size())
             interval_s = FULL_SYNC_INTERVAL_S if self._has_synced else SECOND_SYNC_S
             self._full_sync_at = now + interval_s + self._rng.uniform(0.0, interval_s * scale)
+            if self._must_read:  # the catalog has changed during the read
+                self._full_sync_at = now
             self._has_synced = True
             self._known = self._last_known = known
             self._take_over(known)

@@ -17,6 +17,7 @@ from mesh.model.catalog import Node, Service
 from mesh.model.check import NETWORK_CHECK_TYPES, SIDECAR_LISTENING_NAME, Check, ServiceHealth
 from mesh.model.host_workloads import LISTED_AS_KEY
 from mesh.model.last_resort import RUNNING_LAST_RESORTS, Rank, rank_of
+from mesh.model.tag_roles import is_sole_role
 from mesh.names import fold
 from mesh.proxy.confirmation import WITHDRAWN, OwnHealth
 from mesh.proxy.sidecar_config import SidecarConfig
@@ -45,6 +46,7 @@ class _Entry:
     """A sidecar's health, and what it was computed from."""
 
     health: OwnHealth | None = None
+    is_unregistered: bool = False  # it is a unit whose application has deregistered, and keeps the last tags
     services: frozenset[str] = frozenset()
     limits: tuple[bool, int] | None = None
     rendered: SidecarConfig | None = None
@@ -96,16 +98,14 @@ class InstanceHealth:
     def refresh(self, proxy_id: str) -> bool:
         """Compute a sidecar's health again, and return whether it has changed."""
         entry, sidecar = self._entries[proxy_id], self._state.service(proxy_id)
-        health = entry.health  # a deregistered sidecar keeps it for a held restart
+        former = entry.health, entry.is_unregistered  # a deregistered sidecar keeps it for a held restart
         if sidecar is not None and sidecar.proxy is not None:
             instance = self._instance(sidecar)
             self._depend(proxy_id, frozenset(instance.services))
-            health = None if self._owners.is_external(proxy_id) else self._health_of(instance)
-            entry.limits = None if health is None else self._limits(health)
-        if health == entry.health:
-            return False
-        entry.health = health
-        return True
+            entry.health = None if self._owners.is_external(proxy_id) else self._health_of(instance)
+            entry.limits = None if entry.health is None else self._limits(entry.health)
+            entry.is_unregistered = any(row.cause == "unregistered" for row in instance.mirrored)
+        return (entry.health, entry.is_unregistered) != former
 
     def awaits_checks(self) -> bool:
         """Return whether a restarted agent should wait a moment longer for the first results of its checks."""
@@ -121,8 +121,11 @@ class InstanceHealth:
         if config.proxy_id in self._outdated:
             self.refresh(config.proxy_id)
         health = entry.health if config.inbound is not None else None
-        if health is not None and config.hold is None and self._state.service(config.proxy_id) is None:
-            health = WITHDRAWN
+        if health is not None and config.hold is None:
+            if self._state.service(config.proxy_id) is None:
+                health = WITHDRAWN
+            elif entry.is_unregistered:  # it may have returned as a replica
+                health = replace(health, tags=tuple(tag for tag in health.tags if not is_sole_role(tag)))
         if config.own_health == health:
             return config
         if entry.rendered is not config or entry.completed is None or entry.completed.own_health != health:

@@ -92,6 +92,8 @@ class ObservedMeta:
             rules = [(port.intentions, port.default_allow) for port in inbound.ports]
             digest = hashlib.sha256(msgspec.json.encode(rules, order="deterministic")).hexdigest()[:16]
             self._set(self._envoy_rules, fold(proxy_id), {ENVOY_RULES_KEY: AUDITED if inbound.audit else digest})
+        elif fold(proxy_id) not in self._envoy_rules:
+            self._set(self._envoy_rules, fold(proxy_id), {ENVOY_RULES_KEY: ""})
 
     def _set(self, table: dict[str, Mapping[str, str]], key: str, meta: Mapping[str, str]) -> None:
         former = table.pop(key, {})

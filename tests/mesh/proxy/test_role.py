@@ -55,6 +55,13 @@ def test_a_known_word_closes_no_connection_when_one_of_its_holders_is_drained():
     assert not after("b/a", is_known=True, role=after("ab/c")).former_holders
 
 
+def test_connections_close_if_a_master_becomes_a_replica_after_its_successors_promotion():
+    role = after("ab/", role=after("a/b", is_known=True))
+    demoted = RoleConfig(holders=("b",), others=("a",), followers=("a",), is_known=True, requests_s=0, connections_s=0)
+    role.update(demoted, is_served=True)
+    assert role.former_holders == {"a"}
+
+
 def test_connections_retry_a_closed_port_within_one_limit_for_all():
     role = after("a/b", is_known=True)
     assert [role.retry_delay(now) for now in range(12)] == [RETRY_S] * 10 + [0, 0]

@@ -78,7 +78,7 @@ def test_a_tag_has_no_name_until_all_servers_are_upgraded():
     ("name", "is_service"),
     [
         ("api", True), ("grpc.api", True), ("my.bucket.api", True), ("primary.api", False), ("unmeshed.api", False),
-        ("primery.pg", False), ("primary.pg", False),
+        ("primery.pg", False), ("primary.pg", False), ("bucket.minio", True),
     ],
 )  # fmt: skip
 def test_a_label_that_is_no_tag_stands_for_the_service_unless_it_may_be_a_role(name, is_service):
@@ -87,5 +87,6 @@ def test_a_label_that_is_no_tag_stands_for_the_service_unless_it_may_be_a_role(n
         Register(NODE, Service("p", "api-1", kind="connect-proxy", port=20000, proxy=ports, tags=("grpc", "v1"))),
         Register(NODE, Service("api", "api", tags=("unmeshed",))),
         proxy("pg", tags=("replica",)),
+        proxy("minio", tags=("master",)),
     )
-    assert lookup(log, name) == (log.addresses()["api"] if is_service else "")
+    assert lookup(log, name) == (log.addresses()[name.split(".")[-1]] if is_service else "")

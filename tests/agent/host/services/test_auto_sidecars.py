@@ -16,18 +16,18 @@ from mesh.model.owners import is_pinned_by_nomad_job, registered_owner, socket_n
 from tests.support.host.loopback import free_ports
 
 
-async def test_a_sidecar_records_a_tag_that_its_application_gets_through_the_catalog(nursery, autojump_clock):
+async def test_a_sidecar_has_a_tag_that_its_application_gets_through_the_catalog(nursery, autojump_clock):
     state = LocalState("node-1", Runtime(seed=1))
     sidecars = AutoSidecars(state, lambda: Node("node-1", "127.0.0.1"))
     sidecars.configure({"db": os.getuid()})
     nursery.start_soon(sidecars.follow_listeners)
     body = {"Name": "db", "Port": free_ports(1)[0], "Tags": ["replica"], "EnableTagOverride": True}
     await state.add_service(sidecars.completed(service_definition(body)))
-    for tags, differs in ((("replica",), False), (("primary",), True), (("replica",), False)):
+    for tags in (("replica",), ("primary",), ("replica",)):
         state.adopt_tags("db", tags)
         await trio.sleep(2 * SCAN_INTERVAL_S)
         sidecar = state.service("db-sidecar-proxy")
-        assert (sidecar.tags, APPLICATION_LABELS_KEY in sidecar.meta) == (("replica",), differs)
+        assert (sidecar.tags, APPLICATION_LABELS_KEY in sidecar.meta) == (tags, False)
 
 
 def sidecar_for(body, listed):

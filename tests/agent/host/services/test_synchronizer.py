@@ -11,6 +11,7 @@ from agent.common.definitions import check_definition, service_definition
 from agent.host.checks.runner import CheckRunner
 from agent.host.services.local_state import LocalState
 from agent.host.services.synchronizer import RETRY_S_MAX, WRITTEN_S_MAX, Synchronizer, cluster_scale
+from agent.host.services.tag_overrides import TagOverrides
 from agent.system.runtime import Runtime
 from mesh.errors import NoLeader, PermissionDenied, TooNew, Unreachable
 from mesh.model.catalog import Node, Service
@@ -270,6 +271,23 @@ async def test_tag_override_adopts_the_catalogs_tags_until_the_next_registration
     assert (await agent.services())["web-1"].tags == ("primary",)
     await trio.sleep(200)
     assert (await agent.services())["web-1"].tags == ("primary",)
+
+
+@pytest.mark.parametrize("own_tags", [(), ("edge",)])
+async def test_a_sidecar_follows_an_overridden_tag_without_delay(agent, nursery, autojump_clock, own_tags):
+    overrides = TagOverrides(agent.state, agent.backend, agent.synchronizer.tags_changed)
+    nursery.start_soon(overrides.run, agent.runtime.random_source("tags"))
+    sidecar = {"Connect": {"SidecarService": {"Tags": list(own_tags)}}}
+    for _ in range(2):  # the watch ends with the last such service, and begins again
+        await agent.state.add_service(service_definition({**WEB, "EnableTagOverride": True, **sidecar}))
+        await trio.sleep(20)
+        for tags in (("master",), ("slave",), (), ("master",)):
+            service = (await agent.services())["web-1"]
+            await agent.backend.apply(Register(NODE, replace(service, tags=tags, create_index=0, modify_index=0)))
+            await trio.sleep(0.5)
+            assert (await agent.services())["web-1-sidecar-proxy"].tags == (own_tags or tags)
+        await agent.state.remove_service("web-1")
+        await trio.sleep(20)
 
 
 async def test_a_flush_waits_until_earlier_writes_are_in_the_catalog(agent: Agent, autojump_clock: Clock) -> None:

@@ -82,6 +82,14 @@ async def test_an_instance_passes_unless_its_rank_excludes_it(host, check, statu
     assert host.own().passes == passes
 
 
+async def test_an_application_that_has_deregistered_keeps_no_role(host):
+    await host.register(TTL, fields={"Tags": ["primary", "v1"]})
+    for cause, tags in (("starting", ("primary", "v1")), ("unregistered", ("v1",))):
+        host.report("c0", "critical", cause=cause)
+        assert host.changed() == {PROXY}
+        assert host.own().tags == tags
+
+
 @pytest.mark.parametrize("service_id", ["", "db", PROXY])
 async def test_maintenance_outlasts_any_result_of_a_repeated_check(host, service_id):
     await host.register(ROLE | {"Status": "passing"})

@@ -122,6 +122,23 @@ def test_a_word_that_healthy_instances_share_is_no_role(count):
     assert not (role and role.is_known)
 
 
+def test_a_role_is_followed_while_two_instances_have_it():
+    assert len(rendered([pg(1, "primary"), pg(2, "primary")])[ADDRESSES["primary"]].target.role.holders) == 2
+    role = rendered([pg(1, "replica"), pg(2, "primary"), pg(3)])[ADDRESSES["primary"]].target.role
+    assert [one[:2] for one in role.followers] == ["n1"]
+
+
+@pytest.mark.parametrize(("cause", "wanted"), [("port_closed", []), ("stopping", ["n2"])])
+def test_a_role_leaves_a_subset_only_if_its_holder_there_cannot_give_the_tag_up(cause, wanted):
+    rows = [pg(1, "primary", "v1", cause=cause), pg(2, "primary", "v2")]
+    assert called(rendered(rows, default_subset('"v1" in Service.Tags'))[ADDRESSES["primary"]]) == wanted
+
+
+def test_containers_with_a_failing_healthcheck_stay_last_resorts_under_any_tag():
+    rows = [pg(number, "primary", cause="unhealthy_container") for number in (1, 2, 3)]
+    assert called(rendered(rows)[ADDRESSES["primary"]]) == ["n1", "n2", "n3"]
+
+
 def test_an_instances_own_address_follows_no_role():
     rows = [pg(1, "primary", meta={DISCOVERED_KEY: "5432"}), pg(2, "replica")]
     listeners = rendered(rows, default_subset('"primary" in Service.Tags'))
