@@ -3,7 +3,7 @@
 | Module | Purpose |
 |---|---|
 | `listing` | Builds the list from a state and the members. A new source of changes goes in its `_SOURCES`. |
-| `defaults`, `limits`, `balancing`, `inheritance`, `workloads`, `members` | The sources |
+| `defaults`, `limits`, `balancing`, `inheritance`, `selection`, `last_resorts`, `workloads`, `members` | The sources |
 | `stored_state` | Reads the state from a backup, or from a stopped server's folder |
 | `gate`, `joining`, `outcome` | Keep the first server from running while the list is neither empty nor accepted |
 

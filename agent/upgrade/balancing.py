@@ -1,41 +1,38 @@
 """The rules that changed a default of the load balancer in PREVIOUS without naming it, and no longer do."""
 
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator
 from typing import Final
 
 from agent.upgrade.change import Change
 from agent.upgrade.cluster import StoredCluster, service_of
 from mesh.effective.upstream import camel_cased
+from mesh.names import fold
+from mesh.proxy_settings import ProxySettings
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.fields import LenientTable
 from mesh.traffic.neutral import SERVICE_TRAFFIC
-from mesh.traffic.service_resources import service_label
+from mesh.traffic.service_resources import parse_target, service_label
 
 _EJECTS: Final = "its outlier detection sets no percentage, and begins to eject one of fewer than ten instances"
+_HANGS: Final = "an instance whose callers keep abandoning their calls begins to be ejected beside this rule"
 _KEEP: Final = "to keep today's behaviour, set"
 
 
 def destination_rules(cluster: StoredCluster) -> Iterator[Change]:
     """Yield the DestinationRules whose outlier detection or algorithm changes."""
-    with_resolver = {
-        str(source)
-        for by_name in cluster.config.resources.values()
-        for resources in by_name
-        for service in (cluster.config.service(service_label(resources.service)),)
-        if ServiceResolver.of(service.entry("service-resolver")).load_balancer.policy
-        for source in service.sources
-    }
-    for document in cluster.config.documents.values():
-        subject = str(document.origin)
-        for policy in _traffic_policies(LenientTable(document.spec)) if document.kind == "DestinationRule" else ():
-            outlier, balancer = policy.table("outlierDetection"), policy.table("loadBalancer")
-            if "outlierDetection" in policy and not outlier.count("maxEjectionPercent") and _may_eject(outlier):
-                yield _moved(subject, _EJECTS, f"{_KEEP} maxEjectionPercent: 10")
-            if errors := outlier.count("consecutiveErrors"):
-                fix = f"replace it with consecutiveGatewayErrors: {errors} and consecutive5xxErrors: 0"
-                yield _moved(subject, "consecutiveErrors loses its effect, as in Istio, so any five 5xx eject", fix)
-            names_algorithm = "simple" in balancer or "consistentHash" in balancer
-            if "loadBalancer" in policy and not names_algorithm and subject in with_resolver:
+    services: dict[str, set[str]] = {}  # by rule; a wildcard's has none
+    for resources in (found for by_name in cluster.config.resources.values() for found in by_name):
+        for rule in resources.destinations:
+            services.setdefault(str(rule.source), set()).add(service_label(resources.service))
+    for document in (one for one in cluster.config.documents.values() if one.kind == "DestinationRule"):
+        subject, spec = str(document.origin), LenientTable(document.spec)
+        names = cluster.instances.keys() if "*" in spec.text("host") else services.get(subject, ())
+        for policy in _traffic_policies(spec):
+            if "outlierDetection" in policy:
+                yield from _outlier_detection(cluster, subject, policy.table("outlierDetection"), names)
+            balancer = policy.table("loadBalancer")
+            lacks_algorithm = "loadBalancer" in policy and not ("simple" in balancer or "consistentHash" in balancer)
+            if lacks_algorithm and any(_has_resolvers_algorithm(cluster, name) for name in names):
                 text = "its loadBalancer names no algorithm, so that of the service-resolver begins to apply"
                 yield _moved(subject, text, f"{_KEEP} simple: LEAST_REQUEST")
 
@@ -44,30 +41,73 @@ def passive_health_checks(cluster: StoredCluster) -> Iterator[Change]:
     """Yield the callers whose `PassiveHealthCheck` begins to eject."""
     for entry in (one for one in cluster.store.config.rows.values() if one.kind == "service-defaults"):
         upstreams = LenientTable(entry.body).table("UpstreamConfig")
-        if any(map(_lacks_percentage, (upstreams.table("Defaults"), *upstreams.tables("Overrides")))):
-            yield _moved(f"{entry.kind} {entry.name}", _EJECTS, f"{_KEEP} MaxEjectionPercent = 10")
+        for upstream in (upstreams.table("Defaults"), *upstreams.tables("Overrides")):
+            names = [upstream.text("Name")] if upstream.text("Name") else cluster.instances.keys()
+            yield from _passive_check(cluster, f"{entry.kind} {entry.name}", upstream, names, "MaxEjectionPercent")
     for sidecar in cluster.sidecars:
-        for upstream in sidecar.proxy.upstreams if sidecar.proxy else ():
-            if _lacks_percentage(LenientTable(camel_cased(upstream.config))):
-                subject = f"upstream {upstream.destination_name} of {service_of(sidecar)}"
-                yield _moved(subject, _EJECTS, f"{_KEEP} max_ejection_percent = 10 in its passive_health_check")
+        for declared in sidecar.proxy.upstreams if sidecar.proxy else ():
+            name, upstream = declared.destination_name, LenientTable(camel_cased(declared.config))
+            subject = f"upstream {name} of {service_of(sidecar)}"
+            yield from _passive_check(cluster, subject, upstream, [name], "passive_health_check.max_ejection_percent")
 
 
 def service_traffic(cluster: StoredCluster) -> Iterator[Change]:
     """Yield the service-traffic entries that relied on the defaults for ejection and panic mode."""
     for entry in (one for one in cluster.store.config.rows.values() if one.kind == SERVICE_TRAFFIC):
         subject, targets = f"{entry.kind} {entry.name}", LenientTable(entry.body).table("Traffic").table("targets")
-        for policy in map(targets.table, targets.plain()):
-            outlier, balancing = policy.given("outlier"), policy.given("load_balancing")
-            if (
-                outlier is not None
-                and "max_ejection_percent" not in outlier
-                and not outlier.get("always_eject_one_host")
-            ):
+        for name in targets.plain():
+            policy, names = targets.table(name), [service_label(parse_target(name)[0])]
+            outlier = policy.table("outlier")
+            if outlier.flag("always_eject_one_host") or ("probation" in policy and "outlier" not in policy):
+                yield from _hanging_instances(cluster, subject, names, 100)
+            elif "max_ejection_percent" in outlier:
+                yield from _hanging_instances(cluster, subject, names, outlier.count("max_ejection_percent"))
+            elif "outlier" in policy:
                 yield _moved(subject, _EJECTS, f"{_KEEP} max_ejection_percent: 10")
-            if balancing is not None and "panic_threshold" not in balancing:
+            if "load_balancing" in policy and "panic_threshold" not in policy.table("load_balancing"):
                 text = "its load_balancing no longer turns on panic mode, so unhealthy instances get no calls"
                 yield _moved(subject, text, f"{_KEEP} panic_threshold: 50")
+
+
+def _outlier_detection(
+    cluster: StoredCluster, subject: str, outlier: LenientTable, names: Iterable[str]
+) -> Iterator[Change]:
+    counts = "consecutive5xxErrors", "consecutiveGatewayErrors"
+    has_local = outlier.flag("splitExternalLocalOriginErrors")
+    is_enforcing = "consecutive5xxErrors" not in outlier or has_local or any(map(outlier.count, counts))
+    if is_enforcing and (percent := outlier.count("maxEjectionPercent")):
+        yield from _hanging_instances(cluster, subject, names, percent)
+    elif is_enforcing:
+        yield _moved(subject, _EJECTS, f"{_KEEP} maxEjectionPercent: 10")
+    errors = outlier.count("consecutiveErrors")
+    # Each newer field overrode its own part of the deprecated one.
+    kept = [f"{name}: {value}" for name, value in zip(counts, (0, errors), strict=True) if name not in outlier]
+    if errors and kept:
+        text = "consecutiveErrors loses its effect, as in Istio"
+        yield _moved(subject, text, f"replace it with {' and '.join(kept)}")
+
+
+def _passive_check(
+    cluster: StoredCluster, subject: str, upstream: LenientTable, names: Iterable[str], field: str
+) -> Iterator[Change]:
+    check = upstream.table("PassiveHealthCheck")
+    if "MaxEjectionPercent" in check:
+        yield from _hanging_instances(cluster, subject, names, check.count("MaxEjectionPercent"))
+    elif check.plain():
+        yield _moved(subject, _EJECTS, f"{_KEEP} {field} = 10")
+
+
+def _hanging_instances(cluster: StoredCluster, subject: str, names: Iterable[str], percent: int) -> Iterator[Change]:
+    """Yield a rule whose limit has room for an instance of one of these services. It had turned that ejection off."""
+    setting = ProxySettings.avoid_unhealthy_instances.key
+    count = max((len(cluster.instances.get(fold(name), ())) for name in names), default=0)
+    has_room = count > 1 and count * percent >= 100
+    if has_room and not all(cluster.is_off(proxy, setting) for proxy in cluster.proxies):
+        yield _moved(subject, _HANGS, f"accept this, or set Config.{setting} = false in proxy-defaults")
+
+
+def _has_resolvers_algorithm(cluster: StoredCluster, name: str) -> bool:
+    return bool(ServiceResolver.of(cluster.config.service(name).entry("service-resolver")).load_balancer.policy)
 
 
 def _moved(subject: str, text: str, fix: str) -> Change:
@@ -78,13 +118,3 @@ def _traffic_policies(rule: LenientTable) -> Iterator[LenientTable]:
     for owner in (rule, *rule.tables("subsets")):
         policy = owner.table("trafficPolicy")
         yield from (policy, *policy.tables("portLevelSettings"))
-
-
-def _may_eject(outlier: LenientTable) -> bool:
-    counts = "consecutive5xxErrors", "consecutiveGatewayErrors", "consecutiveLocalOriginFailures"
-    return "consecutive5xxErrors" not in outlier or any(map(outlier.count, counts))
-
-
-def _lacks_percentage(upstream: LenientTable) -> bool:
-    check: Mapping[str, object] = upstream.given("PassiveHealthCheck") or {}
-    return bool(check) and check.get("MaxEjectionPercent") is None

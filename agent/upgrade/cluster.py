@@ -3,14 +3,16 @@
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
+from agent.common.definitions.sidecar import SIDECAR_SUFFIX
 from agent.interfaces.analysis.workloads import Workloads
 from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import ConfigError
-from mesh.model.catalog import EDGE_KINDS, Service
-from mesh.model.check import NodeHealth
+from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND, Service
+from mesh.model.check import SERF_HEALTH_ID, Check, NodeHealth, ServiceHealth
 from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS
 from mesh.model.pairs import SUCCEEDED
 from mesh.model.query import IndexedResult, ListNodeHealth, ReadMeta
@@ -20,6 +22,28 @@ from mesh.state import queries
 from mesh.state.store import Store
 from mesh.traffic.chain import Chain, compile_chain
 from mesh.traffic.effective import general_config
+
+
+class Instance(NamedTuple):
+    """A sidecar with its node, and with its application's registration if that is on the same node."""
+
+    host: NodeHealth
+    sidecar: Service
+    application: Service | None
+
+    @property
+    def has_agent(self) -> bool:
+        return any(check.check_id == SERF_HEALTH_ID for check in self.host.checks)
+
+    @property
+    def row(self) -> ServiceHealth:
+        """The row that callers read."""
+        return ServiceHealth(self.host.node, self.sidecar, tuple(self.checks_of("", self.sidecar.service_id)))
+
+    def checks_of(self, *service_ids: str) -> list[Check]:
+        """Return the checks of these registrations. "" stands for the node."""
+        owners = set(map(fold, service_ids))
+        return [check for check in self.host.checks if fold(check.service_id) in owners]
 
 
 class StoredCluster:
@@ -44,10 +68,31 @@ class StoredCluster:
             key: value for entry in entries for key, value in general_config(entry).items() if value not in (None, "")
         }
 
+    @cached_property
+    def instances(self) -> Mapping[str, list[Instance]]:
+        """The instances in the mesh, by the case-folded name of their service."""
+        found: dict[str, list[Instance]] = {}
+        for host in self.nodes:
+            applications = {fold(service.service_id): service for service in host.services if not service.kind}
+            for sidecar in (service for service in host.services if service.kind == SIDECAR_KIND):
+                instance = Instance(host, sidecar, _application_of(sidecar, applications))
+                found.setdefault(fold(service_of(sidecar)), []).append(instance)
+        return found
+
+    @cached_property
+    def transparent(self) -> list[Service]:
+        """One transparent sidecar of each service."""
+        merged = map(self.with_defaults, self.sidecars)
+        return list({service_of(one): one for one in merged if one.proxy and one.proxy.mode == "transparent"}.values())
+
     def stored_value(self, proxy: Service, key: str) -> object:
         """Return a proxy's setting, or None if nothing sets it."""
         own = proxy.proxy.config.get(key) if proxy.proxy else None
         return self.mesh_wide.get(key) if own in (None, "") else own
+
+    def is_off(self, proxy: Service, key: str) -> bool:
+        """Return whether an operator has turned off a setting for a proxy."""
+        return self.stored_value(proxy, key) in (False, "false")
 
     def with_defaults(self, sidecar: Service) -> Service:
         return replace(sidecar, proxy=sidecar.proxy and with_defaults(sidecar.proxy, self.config))
@@ -61,6 +106,10 @@ class StoredCluster:
                 self._chains[namespace, label] = compile_chain(label, config, datacenter=self.datacenter)
         return self._chains[namespace, label]
 
+    def chains(self) -> Iterator[Chain]:
+        """Yield the valid chains of the services with sidecars."""
+        return filter(None, (self.chain(service_of(first.sidecar)) for first, *_ in self.instances.values()))
+
     def callers(self, service: str) -> set[str]:
         """Return the services whose calls to a service have been recorded."""
         return self._callers.get(fold(service), set())
@@ -72,6 +121,14 @@ class StoredCluster:
             if not pair.port and pair.outcome in SUCCEEDED:
                 found.setdefault(fold(pair.destination), set()).add(pair.source)
         return found
+
+
+def _application_of(sidecar: Service, applications: Mapping[str, Service]) -> Service | None:
+    named = applications.get(fold(sidecar.proxy.destination_service_id)) if sidecar.proxy else None
+    if named is None:
+        return None
+    is_parent = fold(sidecar.service_id) == fold(named.service_id + SIDECAR_SUFFIX)
+    return named if is_parent or fold(named.service) == fold(service_of(sidecar)) else None
 
 
 def service_of(proxy: Service) -> str:

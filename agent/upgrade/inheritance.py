@@ -1,49 +1,67 @@
 """The sidecars that did not follow their service's health or weights in PREVIOUS, and begin to on an upgraded host."""
 
-from collections import Counter
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from fractions import Fraction
 
 from agent.upgrade.change import Change
-from agent.upgrade.cluster import StoredCluster, service_of
-from mesh.model.catalog import SIDECAR_KIND, Service, Weights
-from mesh.model.check import NodeHealth
-from mesh.names import fold
+from agent.upgrade.cluster import Instance, StoredCluster, service_of
+from mesh.model.catalog import Service, Weights
+from mesh.model.check import worst_status
+from mesh.model.workload_ports import only_calls
+
+
+def hidden_failures(cluster: StoredCluster) -> Iterator[Change]:
+    """Yield the instances that get calls although their service is critical or in maintenance."""
+    for instance, application in _inheriting(cluster):
+        gets_calls = worst_status(instance.row.checks) != "critical"
+        if gets_calls and worst_status(instance.checks_of(application.service_id)) == "critical":
+            yield Change(
+                kind="moved",
+                subject=f"{application.service_id} on {instance.host.node.node}",
+                text="is critical or in maintenance, which its sidecar does not show, and stops getting calls",
+                fix="if it should get calls, fix or remove its failing check, or end its maintenance",
+            )
 
 
 def inherited_health(cluster: StoredCluster) -> Iterator[Change]:
-    """Yield the instances that get calls although their service is critical or in maintenance."""
-    for row, sidecar, application in _pairs(cluster):
-        critical = {fold(check.service_id) for check in row.checks if check.status == "critical"}
-        is_alias = any(check.type == "alias" and check.service_id == sidecar.service_id for check in row.checks)
-        gets_calls = critical.isdisjoint(("", fold(sidecar.service_id)))
-        if gets_calls and fold(application.service_id) in critical and not is_alias:
+    """Yield the services that have a sidecar without an alias check. The catalog does not show an alias's target."""
+    for instance, _application in _inheriting(cluster):
+        if not any(check.type == "alias" for check in instance.checks_of(instance.sidecar.service_id)):
             yield Change(
-                kind="moved",
-                subject=f"{application.service_id} on {row.node.node}",
-                text="is critical or in maintenance, which its sidecar's own checks hide, and stops getting calls",
-                fix="if it should get calls, fix or remove its failing check, or end its maintenance",
+                kind="rule",
+                subject=f"sidecars of {service_of(instance.sidecar)}",
+                text="have no alias check, and begin to follow the checks and the maintenance of their instances",
+                fix="remove the service's checks that should not stop its calls",
             )
 
 
 def inherited_weights(cluster: StoredCluster) -> Iterator[Change]:
     """Yield the services whose weights begin to apply to the calls through their sidecars."""
-    instances = Counter(fold(service_of(sidecar)) for sidecar in cluster.sidecars)
-    for _row, sidecar, application in _pairs(cluster):
-        if sidecar.weights == Weights() != application.weights and instances[fold(application.service)] > 1:
+    for instances in cluster.instances.values():
+        if _changes_shares([(instance.sidecar.weights, _next_weights(instance)) for instance in instances]):
             yield Change(
                 kind="moved",
-                subject=f"calls to {application.service}",
+                subject=f"calls to {service_of(instances[0].sidecar)}",
                 text="begin to follow the weights of its instances, because their sidecars set none",
                 fix="copy the weights to sidecar_service, or remove them if the shares should stay equal",
             )
 
 
-def _pairs(cluster: StoredCluster) -> Iterator[tuple[NodeHealth, Service, Service]]:
-    """Yield each sidecar with its node and its application's registration."""
-    for row in cluster.nodes:
-        applications = {(fold(one.service_id), fold(one.service)): one for one in row.services if not one.kind}
-        for sidecar in row.services:
-            if sidecar.kind == SIDECAR_KIND and sidecar.proxy is not None:
-                key = fold(sidecar.proxy.destination_service_id), fold(sidecar.proxy.destination_service_name)
-                if key in applications:
-                    yield row, sidecar, applications[key]
+def _inheriting(cluster: StoredCluster) -> Iterator[tuple[Instance, Service]]:
+    """Yield the instances that take calls, and whose agent has the application's registration too."""
+    for instances in cluster.instances.values():
+        for instance in instances:
+            if instance.application and instance.has_agent and not only_calls(instance.sidecar, instance.row.checks):
+                yield instance, instance.application
+
+
+def _next_weights(instance: Instance) -> Weights:
+    own = instance.sidecar.weights
+    return instance.application.weights if instance.application and instance.has_agent and own == Weights() else own
+
+
+def _changes_shares(weights: Sequence[tuple[Weights, Weights]]) -> bool:
+    """Return whether weights change by more than a common factor. A single instance notices only a weight of 0."""
+    pairs = [pair for old, new in weights for pair in ((old.passing, new.passing), (old.warning, new.warning))]
+    factors = {Fraction(new, old) for old, new in pairs if old}
+    return 0 in factors or (len(weights) > 1 and len(factors) > 1)

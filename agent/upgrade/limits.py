@@ -4,7 +4,6 @@ Services that only follow the mesh-wide protocol share one entry, because one se
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from functools import cached_property
 from typing import Final, NamedTuple
 
 from agent.upgrade.change import Change, format_names
@@ -30,7 +29,8 @@ class _Default(NamedTuple):
 
 _RESPONSE: Final = _Default(
     "the timeout of 15 s until a response begins",
-    'RequestTimeout = "15s" in its service-resolver (this also ends longer downloads and streams)',
+    'RequestTimeout = "15s" in its service-resolver (this also ends longer downloads and gRPC streams, so not for a '
+    "service that has those)",
     "Config.response_timeout_ms = 15000 in proxy-defaults",
 )
 _IDLE_REQUEST: Final = _Default(
@@ -118,18 +118,12 @@ class _Callers:
                     self._declared.setdefault(fold(upstream.destination_name), []).append((sidecar, upstream))
                     self.called.add(upstream.destination_name)
 
-    @cached_property
-    def _transparent(self) -> list[Service]:
-        """One transparent sidecar of each service."""
-        merged = map(self._cluster.with_defaults, self._cluster.sidecars)
-        return list({service_of(one): one for one in merged if one.proxy and one.proxy.mode == "transparent"}.values())
-
     def of(self, chain: Chain) -> list[_Caller]:
         """Return a service's callers, or without any the one that the mesh-wide settings would give."""
         plain = Upstream(chain.service)
         found = list(self._declared.get(fold(chain.service), ()))
         if chain.protocol != AUTO:
-            others = self._transparent + (self._cluster.gateways if chain.is_protocol_declared else [])
+            others = self._cluster.transparent + (self._cluster.gateways if chain.is_protocol_declared else [])
             found += ((proxy, plain) for proxy in others)
         callers = [self._caller(proxy, upstream) for proxy, upstream in found]
         return callers or [_Caller(ProxySettings(self._cluster.mesh_wide), upstream_config(plain, None, []))]

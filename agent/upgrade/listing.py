@@ -3,7 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
-from agent.upgrade import balancing, defaults, inheritance, limits, workloads
+from agent.upgrade import balancing, defaults, inheritance, last_resorts, limits, selection, workloads
 from agent.upgrade.change import Change, format_names, in_order
 from agent.upgrade.cluster import StoredCluster
 from agent.upgrade.members import Members, is_upgraded, older_members
@@ -26,8 +26,15 @@ _SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
     balancing.destination_rules,
     balancing.passive_health_checks,
     balancing.service_traffic,
+    inheritance.hidden_failures,
     inheritance.inherited_health,
     inheritance.inherited_weights,
+    selection.tag_names,
+    selection.moving_tags,
+    selection.dialed_addresses,
+    last_resorts.unrepeatable_checks,
+    last_resorts.labelled_instances,
+    last_resorts.other_proxies,
     workloads.early_workloads,
     workloads.separate_registrations,
 )

@@ -15,6 +15,9 @@ from mesh.state import queries
 from tests.support.gateways import gateway_api
 from tests.tools.record_release import RELEASED, RELEASES
 
+# The recorded applications have their version in a tag, so their subsets lose their last resorts.
+BY_TAG = {("moved", "calls to v2.rates"), ("moved", "calls to v2.taxes")}
+
 
 def installed(*manifests, lacks_defaults=True, has_early_workloads=False):
     """Return the previous release's cluster with containers, units and a gateway."""
@@ -51,8 +54,8 @@ def test_each_change_of_a_recorded_state_has_a_subject_and_a_step(backup):
     assert all(change.subject and change.text and change.fix for change in changes)
 
 
-def test_a_cluster_that_the_previous_release_has_set_up_lists_nothing():
-    assert listed(installed(lacks_defaults=False)) == set()
+def test_a_cluster_that_the_previous_release_has_set_up_lists_only_its_subsets_by_tag():
+    assert listed(installed(lacks_defaults=False)) == BY_TAG
 
 
 def test_a_cluster_without_the_defaults_lists_its_gateway_ingress_and_instances():
@@ -86,7 +89,7 @@ def test_a_dormant_egress_rule_names_the_recorded_calls_that_it_blocks():
         ("denied", "cart => other.example:443"),
         ("unknown", "cart => external hosts"),
     }
-    assert listed(installed(entry, only, lacks_defaults=False)) == set()
+    assert listed(installed(entry, only, lacks_defaults=False)) == BY_TAG
 
 
 def test_a_dormant_route_of_an_external_host_is_listed_for_each_container_and_unit():
@@ -153,7 +156,7 @@ def test_a_units_separate_registration_is_listed():
     )
     node, stale = store.catalog.nodes["host1"], replace(unit, service_id="report-stale", meta={})
     store.apply(10**6, Register(node=node, service=stale), set())
-    assert listed(store) == {("rule", f"{unit.service_id} on host1")}
+    assert listed(store) == {*BY_TAG, ("rule", f"{unit.service_id} on host1")}
 
 
 def test_older_members_and_datacenters_are_listed_by_name():
@@ -167,5 +170,5 @@ def test_older_members_and_datacenters_are_listed_by_name():
     }
     members = Members(lan=lan, wan=wan)
     older = {("member", "old"), ("member", "datacenter dc2")}
-    assert listed(installed(lacks_defaults=False), members) == older
+    assert listed(installed(lacks_defaults=False), members) == older | BY_TAG
     assert listed(installed(), members) - listed(installed()) == {*older, ("unknown", "datacenter dc2")}
