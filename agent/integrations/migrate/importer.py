@@ -28,7 +28,7 @@ from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result, shown
 from mesh.migrate.consul.objects import dependencies
 from mesh.migrate.consul.report import EXAMPLES_MAX, LABELS, Tally
 from mesh.migrate.consul.snapshot import SnapshotReader
-from mesh.migrate.consul.timeouts import with_default_timeouts
+from mesh.migrate.consul.timeouts import timed_http2_services, with_default_timeouts
 
 Progress = Callable[[str, int, int], None]
 """A callback with the current activity, the number of objects done, and their total (0 if it is unknown)."""
@@ -175,6 +175,11 @@ class Import:
                     f"tokens such as {', '.join(tokens)} have one identity several times, for different datacenters. "
                     "Consul applies it in only some of them, and Mesh in all; remove the duplicates"
                 )
+        if services := timed_http2_services(spool.items("entry") if "entry" in spool.kinds else ()):
+            warnings.append(
+                f"http2 services such as {', '.join(services[:EXAMPLES_MAX])} get Consul's 15 s as RequestTimeout. "
+                "Unlike in Consul, it also ends a gRPC client's stream that has a deadline; raise it for such a service"
+            )
         agent = self._mesh.get("/v1/agent/self", Body)
         datacenter = self._options.datacenter or agent["Config"]["Datacenter"]
         if origin.datacenter not in ("", datacenter):

@@ -3,6 +3,9 @@
 In Consul, a request to a service with an HTTP protocol ends after Envoy's 15 s. Mesh has no such default. A mesh-wide
 protocol therefore gets `response_timeout_ms` in the same entry, and a service's own gets `RequestTimeout` in its
 resolver, which is created if Consul has none. A timeout that is set in either cluster stays.
+
+The protocol `grpc` gets none. `RequestTimeout` also caps a call's own deadline, which would end a client's stream after
+15 s. Consul lets such a stream run, because Envoy's timeout begins only when the request ends.
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping
@@ -15,7 +18,6 @@ from mesh.migrate.consul.items import Body, Item
 from mesh.model.config_entry import PROXY_DEFAULTS
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
-from mesh.traffic.effective import is_http_like
 from mesh.traffic.fields import LenientTable, Table
 
 RESOLVER: Final = "service-resolver"
@@ -25,6 +27,7 @@ _GENERAL: Final = "/".join(PROXY_DEFAULTS)
 _GENERAL_KEY: Final = ProxySettings.response_timeout_ms.key
 _FIELD: Final = "RequestTimeout"
 _DEFAULT_S: Final = 15
+_TIMED_PROTOCOLS: Final = ("http", "http2")
 _OWN_RESOLVER: Final = f'Mesh has a resolver of its own; set its {_FIELD} to "{_DEFAULT_S}s" to keep Consul\'s default'
 
 
@@ -75,8 +78,16 @@ def has_only_default_timeout(resolver: Body) -> bool:
     return is_default and all(not value or value == "0s" for value in _leaves(others))
 
 
-def is_tcp_service(body: Body) -> bool:
-    """Return whether an entry is the service-defaults of a service that has no default timeout in Consul."""
+def timed_http2_services(entries: Iterable[Item]) -> list[str]:
+    """Return the services that may carry gRPC, and whose resolver has only got its timeout from the import."""
+    entries = list(entries)
+    timed = {fold(item.name) for item in entries if item.has_implied_timeout and _timeout(item.body) is not None}
+    names = (item.body["Name"] for item in entries if _is_http_service(item.body) and _protocol(item.body) == "http2")
+    return [name for name in names if fold(f"{RESOLVER}/{name}") in timed]
+
+
+def is_untimed_service(body: Body) -> bool:
+    """Return whether an entry is the service-defaults of a service that gets no timeout."""
     return body.get("Kind") == "service-defaults" and not _declares_http(body)
 
 
@@ -85,8 +96,12 @@ def _is_http_service(body: Body) -> bool:
 
 
 def _declares_http(body: Body) -> bool:
+    return _protocol(body) in _TIMED_PROTOCOLS
+
+
+def _protocol(body: Body) -> str:
     table = LenientTable(body)
-    return is_http_like((table.text("Protocol") or table.table("Config").text(ProxySettings.protocol.key)).lower())
+    return (table.text("Protocol") or table.table("Config").text(ProxySettings.protocol.key)).lower()
 
 
 def _new_resolver(service: str, own: Body | None) -> Iterator[Item]:

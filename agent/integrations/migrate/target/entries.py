@@ -21,7 +21,7 @@ from mesh.migrate.consul.timeouts import (
     RESOLVER,
     TIMEOUT_KINDS,
     has_only_default_timeout,
-    is_tcp_service,
+    is_untimed_service,
     with_own_timeout,
     without_timeout,
 )
@@ -111,7 +111,8 @@ def write_entries(mesh: Cluster, items: Iterable[Item], policy: Policy) -> Itera
             reason = f"this datacenter replicates it from {primary()}: import or mirror it there first{override}"
             return Result(item.name, "rejected", reason)
         cas = {"cas": 0 if old is None else old.index}
-        if policy.writes(outcome) and old is not None and is_tcp_service(item.body) and not is_tcp_service(old.body):
+        loses_timeout = old is not None and is_untimed_service(item.body) and not is_untimed_service(old.body)
+        if policy.writes(outcome) and loses_timeout:
             _delete_timeout_resolver(mesh, stored(RESOLVER).get(f"{RESOLVER}/{entry.name}".lower()))
         if policy.writes(outcome) and (reason := rejection(mesh, "PUT", "/v1/config", item.body, cas)):
             # Consul accepts settings for HTTP on a tcp service, and ignores them.
@@ -136,7 +137,7 @@ def _differs_only_in_timeout(item: Item, stored: Item) -> bool:
 
 
 def _delete_timeout_resolver(mesh: Cluster, resolver: Item | None) -> None:
-    """Delete a resolver that has only Consul's default timeout, because Mesh rejects that for a tcp service."""
+    """Delete a resolver that has only Consul's default timeout, which a tcp or grpc service does not get."""
     if resolver is not None and has_only_default_timeout(resolver.body):
         path = f"/v1/config/{RESOLVER}/{quote(resolver.body['Name'], safe='')}"
         rejection(mesh, "DELETE", path, None, {"cas": resolver.index})

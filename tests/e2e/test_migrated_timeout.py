@@ -3,6 +3,35 @@
 import pytest
 
 from agent.integrations.migrate.importer import Import, Options
+from tests.support.agents.processes import AgentProcess, wait_until
+from tests.support.migrate.mirrors import MESH_TOKEN, World, mesh_client
+
+ACL = {"enabled": True, "default_policy": "deny", "tokens": {"initial_management": MESH_TOKEN}}
+
+
+@pytest.fixture(scope="module")
+def agent(tmp_path_factory):
+    running = AgentProcess("dev", tmp_path_factory.mktemp("timeout"), "-dev", "-proxy-workers=1", settings={"acl": ACL})
+    running.start()
+    try:
+        path = f"/v1/acl/token/self?token={MESH_TOKEN}"
+        wait_until(lambda: b"Accessor" in running.get(path), why=running.log.read_text)
+        yield running
+    finally:
+        running.stop()
+
+
+@pytest.fixture
+def world(agent, monkeypatch):
+    """A fake of Consul, and a real agent without config entries or a mirror's records."""
+    monkeypatch.setattr("agent.integrations.migrate.mirror.objects.POLL_S", 0.0)
+    with mesh_client(agent.url) as http:
+        one = World(http, apply=None)
+        yield one
+        one.lock.release()
+        for path in ("config/service-resolver/api", "config/service-defaults/api", "config/proxy-defaults/global"):
+            one.mesh.call("DELETE", f"/v1/{path}")
+        one.mesh.call("DELETE", "/v1/kv/", params={"recurse": ""})
 
 
 def declare(world, protocol="http"):
@@ -37,10 +66,19 @@ def copy(request, world):
 
 
 def test_the_timeout_comes_and_goes_with_an_http_protocol(world, copy):
-    for protocol, expected in (("tcp", None), ("grpc", {"RequestTimeout": "15s"}), ("tcp", None)):
+    timed = {"RequestTimeout": "15s"}
+    for protocol, expected in (("tcp", None), ("http", timed), ("grpc", None), ("http2", timed), ("tcp", None)):
         declare(world, protocol)
         copy()
         assert resolver(world) == expected
+
+
+@pytest.mark.parametrize("protocol", ["http", "http2", "grpc"])
+def test_the_import_warns_of_grpc_streams_only_under_http2(world, protocol):
+    declare(world, protocol)
+    run = Import(world.consul, world.mesh, Options(("entry",)), lambda *_: None, lambda *_: None)
+    run.run()
+    assert any("http2 services such as api" in text for text in run.report.warnings) == (protocol == "http2")
 
 
 def test_consuls_resolver_gets_the_timeout_unless_it_has_one(world, copy):
