@@ -577,6 +577,8 @@ class Exchange(UpstreamRequest):
             self._gave_up = not self.response_started
             self.flag("DC")
             if self.channel is not None:
+                if self.borrowed_bytes:  # the application may never respond, and an incomplete body is worth no loan
+                    self.drop_retained()
                 self._truncate(self.channel)
 
     def _truncate(self, channel: Channel) -> None:

@@ -103,7 +103,7 @@ async def test_a_client_that_never_reads_causes_backpressure_and_is_eventually_c
 
 
 async def test_an_application_that_never_reads_stops_an_endless_upload_and_times_out(autojump_clock, world_of):
-    world = world_of(timeouts=Timeouts(idle_s=IDLE_TIMEOUT_S))
+    world = world_of(timeouts=Timeouts(idle_s=IDLE_TIMEOUT_S), idle_timeout_s=IDLE_TIMEOUT_S)
     client = await world.connect()
     await client.send_all(CHUNKED)
     await world.app()
@@ -162,7 +162,7 @@ async def test_pipelined_requests_run_in_order_and_all_get_responses(autojump_cl
 async def test_slow_or_oversized_requests_get_an_error_and_are_closed(
     autojump_clock, world_of, opening, drip, status, flags
 ):
-    world = world_of()
+    world = world_of(timeouts=Timeouts(idle_s=IDLE_TIMEOUT_S))
     client = await world.connect()
     await client.send_all(opening)
 

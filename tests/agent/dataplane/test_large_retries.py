@@ -40,13 +40,13 @@ async def test_a_policy_retries_a_body_of_up_to_a_mebibyte(autojump_clock, world
     assert world.reactor.capacity.retained_bytes == 0
 
 
-@pytest.mark.parametrize(("method", "attempts"), [(b"GET", 2), (b"PUT", 1), (b"DELETE", 1)])
-async def test_without_a_policy_only_a_large_safe_request_is_resent(autojump_clock, world, method, attempts):
+@pytest.mark.parametrize("method", [b"GET", b"PUT", b"DELETE"])
+async def test_without_a_policy_an_upload_gets_a_new_connection_and_is_not_resent(autojump_clock, world, method):
     backend = world.backend(answer(), CLOSE, answer())
     world.apply(world.target("api", backend))
     await world.ask()
-    assert (await world.ask(upload(bytes(MIB), method)))[0] == (200 if attempts == 2 else 503)
-    assert len(backend.requests) == 1 + attempts
+    assert (await world.ask(upload(bytes(MIB), method)))[0] == 503
+    assert (len(backend.requests), backend.connections, world.reactor.capacity.retained_bytes) == (2, 2, 0)
 
 
 async def test_a_hedged_attempt_sends_the_whole_body_although_the_budget_has_shrunk(autojump_clock, world, nursery):
@@ -88,11 +88,12 @@ async def test_an_upload_that_is_announced_as_too_large_borrows_nothing(autojump
 
 @pytest.mark.parametrize("retry", [None, ON_5XX])
 async def test_a_stream_keeps_its_loan_only_for_a_policy_and_until_its_caller_leaves(autojump_clock, world, retry):
-    world.apply(world.target("api", world.backend(), retry=retry))
+    world.apply(world.target("api", world.backend((60.0, answer())), retry=retry))
     client, capacity = await world.connect(), world.reactor.capacity
     chunk = b"%x\r\n%b\r\n" % (2 * REPLAY_BYTES_MAX, bytes(2 * REPLAY_BYTES_MAX))
     await client.send_all(b"POST / HTTP/1.1\r\nhost: api\r\ntransfer-encoding: chunked\r\n\r\n" + chunk)
     await trio.sleep(UNCONFIRMED_S + 1)
+    assert capacity.retained_bytes == 2 * REPLAY_BYTES_MAX
     await client.send_all(chunk)
     await trio.sleep(0.1)
     assert capacity.retained_bytes == (4 * REPLAY_BYTES_MAX if retry else 0)
@@ -102,15 +103,21 @@ async def test_a_stream_keeps_its_loan_only_for_a_policy_and_until_its_caller_le
 
 
 @pytest.mark.parametrize("headers", [(), (GRPC,)], ids=["HTTP/2", "gRPC"])
-async def test_a_large_body_is_retried_over_http2(autojump_clock, world_of, nursery, headers):
+@pytest.mark.parametrize(("free_bytes", "attempts"), [(RETAINED_BYTES_MAX, 2), (MIB // 2, 1)])
+async def test_a_large_body_is_retried_over_http2_within_the_budget(
+    autojump_clock, world_of, nursery, headers, free_bytes, attempts
+):
     world = world_of(target={"http2": "always", "retry": RetryPolicy(("5xx", "unavailable"))}, local_http2=True)
-    body, bodies = random.Random(1).randbytes(MIB), []
+    body, bodies, capacity = random.Random(1).randbytes(MIB), [], world.reactor.capacity
+    capacity.resize(1024, 4096 * MIB)
+    capacity.retained_bytes = others = RETAINED_BYTES_MAX - free_bytes
     failure = ResponseHead(200, (GRPC, (b"grpc-status", b"14"))) if headers else ResponseHead(503)
     success = ResponseHead(200, (GRPC, (b"grpc-status", b"0")) if headers else ())
 
     async def serve(app):
         server, heads, received = ServerMultiplexer(), {}, {}
         async for data in app:
+            assert capacity.retained_bytes <= RETAINED_BYTES_MAX
             for one in server.receive(data):
                 head = heads.setdefault(one.stream.number, one.head)
                 received[one.stream.number] = received.get(one.stream.number, b"") + one.body
@@ -132,5 +139,5 @@ async def test_a_large_body_is_retried_over_http2(autojump_clock, world_of, nurs
     client.frames.end(stream)
     await client.flush()
     await trio.sleep(1)
-    assert [one == body for one in bodies] == [True, True]
-    assert world.reactor.capacity.retained_bytes == 0
+    assert [one == body for one in bodies] == [True] * attempts
+    assert capacity.retained_bytes == others

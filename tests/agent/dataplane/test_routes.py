@@ -14,6 +14,7 @@ from mesh.filters.mirror import Mirror
 from mesh.filters.rate_limit import RateLimit
 from mesh.model.match import PathMatch, RouteMatch, StringMatch
 from mesh.proxy.route_matching import compile_routes
+from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.traffic.policy import HashPolicy, LoadBalancing, RetryPolicy, Timeouts
 from mesh.traffic.route import DirectResponse, Forward, Redirect, Rule, WeightedTarget
 from tests.agent.dataplane.routed_world import HANG, RoutedWorld, answer, forward, get
@@ -168,7 +169,7 @@ async def test_a_mirror_has_the_body_and_a_failing_mirror_target_delays_no_reque
     assert trio.current_time() - began < 1.0
     await settled(shadow, 1)
     assert shadow.requests[0][1] == b"hello"
-    await trio.sleep(30)  # the silent one has its time-out
+    await trio.sleep(IDLE_TIMEOUT_S + 1)  # which ends the silent one
     assert world.service().router.routing._mirrors.in_flight == 0
 
 
