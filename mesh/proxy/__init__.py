@@ -9,10 +9,11 @@ HTTP exchanges         exchange_states, http_exchange, interfaces, replies, grpc
 Retries and hedging    attempts, retry, retry_budget, retry_throttle, app_unreachable, sidecar_errors
 TCP and tunnels        relay, relay_framing, relay_drain, relay_guard
 Load balancing         balancing, hashing, failover, dialed_calls
+Health and roles       confirmation, agent_presence, role
 Ejection               ejection, gate, comparison, ejection_board, outlier, failure_accrual
 Connection pools       endpoint_pool, pool, keep_alive, accept_guard, handshake_pacer, connection_auth, liveness
 Limits                 capacity, breaker, request_limit, rate_limit, client_connections, client_requests, host_counts
-Frozen instances       freeze_watch, freeze_board
+Frozen and lost peers  freeze_watch, freeze_board, lost_peers
 Restarts and upgrades  hold_queue, hold_report, retention
 Logs and metrics       success, access_log, tap, stalls, handshake_failures, metric_overrides, istio_metrics
 OTLP exports           collector, otlp_queue, protobuf

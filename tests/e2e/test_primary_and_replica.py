@@ -5,7 +5,7 @@ from contextlib import ExitStack, suppress
 
 import pytest
 
-from tests.e2e.test_workloads import World
+from tests.e2e.workload_world import World
 from tests.support.agents.processes import wait_until
 from tests.support.host.namespaces import hosts, needs_namespaces
 from tests.support.peers.socket_peers import Application
@@ -22,7 +22,7 @@ class Member:
         self.root, self.host, self.name, self.port = world.server, world.server_host, name, port
         self.listen()
         stack.callback(self.stop)
-        self.root.enroll(name, "api", Ports=[port], Process="1")
+        self.root.enroll(name, "api", Ports=[port], Process="1", JoinsRegistration=True)
 
     def listen(self):
         with self.host.entered():

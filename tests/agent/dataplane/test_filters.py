@@ -77,7 +77,8 @@ async def test_the_later_filters_run_after_each_wait(autojump_clock, first):
 async def test_a_wait_is_cancelled_when_the_caller_leaves(autojump_clock, first):
     async with manifest_mesh() as mesh:
         first.append(waiting(mesh, 20))
-        await start(mesh)
+        route = {"route": [{"destination": {"host": "api"}}], "timeout": "15s"}
+        await start(mesh, manifest("VirtualService", {"hosts": ["api"], "http": [route]}))
         assert (await mesh.request()).status == 504
         await trio.sleep(60)
         assert mesh.apps["api"].connections == 0

@@ -14,15 +14,13 @@ from mesh.proxy.capacity import HELD_BYTES_MAX
 from mesh.proxy.hold_report import PortReport
 from mesh.proxy.sidecar_config import HoldConfig, WorkerConfig
 from mesh.traffic.policy import OutlierDetection
+from tests.agent.dataplane.held_calls import KINDS, OK, POST
 from tests.support.agents.processes import wait_until
 from tests.support.peers import http2_peers
 
 pytestmark = pytest.mark.slow
 
-POST = b"POST / HTTP/1.1\r\nHost: api\r\nContent-Length: 5\r\n\r\norder"
-OK = b"HTTP/1.1 200 OK\r\nContent-Length: 2\r\n\r\nok"
 HOLD = HoldConfig(began_at=1.0, requests_s=30.0, connections_s=30.0)
-KINDS = {"http": ("http", False), "tcp": ("tcp", False), "auto-http": ("http", True), "auto-tcp": ("tcp", True)}
 
 
 class Restarting:

@@ -82,9 +82,9 @@ async def test_an_observed_close_limits_reuse(autojump_clock, world_of, nursery,
 
 @pytest.mark.parametrize(
     ("settings", "method", "runs"),
-    [(AUTO, "DELETE", 1), (AUTO, "PUT", 1), (AUTO, "GET", 2), ({}, "DELETE", 2), ({}, "POST", 1)],
+    [(AUTO, "DELETE", 1), (AUTO, "PUT", 1), (AUTO, "GET", 2), ({}, "GET", 2), ({}, "DELETE", 1), ({}, "POST", 1)],
 )
-async def test_under_auto_only_a_safe_request_whose_handler_dies_is_resent(
+async def test_only_a_safe_request_whose_handler_dies_is_resent(
     autojump_clock, world_of, nursery, settings, method, runs
 ):
     world = world_of(**settings)

@@ -8,7 +8,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.control import Ack
 from mesh.proxy.sidecar_config import RoleConfig, WorkerConfig
-from tests.agent.dataplane.test_held_calls import KINDS, OK, POST
+from tests.agent.dataplane.held_calls import KINDS, OK, POST
 from tests.support.agents.processes import wait_until
 
 pytestmark = pytest.mark.slow

@@ -20,6 +20,8 @@ LISTENERS = {
     "neighbours.any_port_listener": "it serves a port until the container is known to listen on it, and has no routes",
     "peer_groups.movable": (columns.ShortName, columns.UndeclaredPort, columns.DiscoveredAddress),
     "discovered.discovered_listeners": (columns.DiscoveredAddress,),
+    "discovered.listener": (columns.DiscoveredAddress,),
+    "roles.without_roles": "a copy of the listener for an address, whose targets follow no role",
     "virtual._instance_listener": (columns.PodAddress,),
     "gateway._chain": (columns.Gateway, columns.Ingress),
     "external_listeners.virtual": (columns.ExternalHost,),

@@ -93,9 +93,9 @@ def test_instances_services_and_subsets_have_names() -> None:
     assert gateway.reaches(f"v3.api.{ZONE}") is gateway.reaches("") is None
 
 
-def test_an_instance_whose_agent_is_silent_is_the_last_resort_of_its_services_name() -> None:
+def test_an_instance_whose_agent_is_silent_gets_no_call_that_cannot_carry_a_condition() -> None:
     silent = replace(row("10.1.0.1"), checks=(Check("n1", "serfHealth", "Serf Health Status", "critical"),))
-    for other, reached in (("passing", ["10.1.0.2"]), ("critical", ["10.1.0.1"])):
+    for other, reached in (("passing", ["10.1.0.2"]), ("critical", [])):
         gateway = Gateway()
         gateway.render(DC2, api=(silent, row("10.1.0.2", other)))
         assert gateway.reaches(f"api.{ZONE}") == reached
@@ -160,7 +160,7 @@ def test_the_gateway_can_listen_on_its_wan_address_and_has_no_idle_timeout() -> 
     config = Gateway(service=service, envoy_gateway_bind_tagged_addresses=True).render()
 
     assert [(one.bind_address, one.bind_port) for one in config.gateway] == [("10.0.0.9", 8443), ("192.0.2.1", 443)]
-    assert config.connection_defaults.tcp_idle_timeout_s == 0
+    assert not config.connection_defaults.tcp_idle_timeout_s
 
 
 @pytest.mark.parametrize("prefix", ["envoy_gateway", "envoy_mesh_gateway"])

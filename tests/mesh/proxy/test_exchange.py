@@ -54,7 +54,7 @@ def test_backpressure_applies_in_both_directions():
     assert play.drains(play.caller) == ["lets channel 1 go on"]
 
 
-@pytest.mark.parametrize("method", [b"GET", b"PUT"])
+@pytest.mark.parametrize("method", [b"GET", b"OPTIONS"])
 def test_a_reused_channel_that_dies_early_is_replaced_once(method):
     play = Play(method, content_length=3)
     play.begins(b"abc")
@@ -69,7 +69,7 @@ def test_a_reused_channel_that_dies_early_is_replaced_once(method):
 
 @pytest.mark.parametrize(("body", "sent"), [(b"abc", True), (b"x" * TOO_LARGE, False)], ids=["POST", "too large"])
 def test_a_request_that_may_have_run_or_was_not_buffered_is_not_resent(body, sent):
-    play = Play(b"POST" if sent else b"PUT", content_length=len(body))
+    play = Play(b"POST" if sent else b"GET", content_length=len(body))
     play.begins(body[:1], ended=False)
     play.connects(reused=True)
     play.sends(body[1:])

@@ -10,7 +10,7 @@ from mesh.model.catalog import Proxy, Service, ServicePort
 from mesh.model.command import Deregister, FormatsBegin, Register, VirtualIpsBegin
 from mesh.model.formats import LEVEL
 from mesh.state.tag_addresses import HELD_MAX, VACANT_MAX
-from tests.mesh.state.test_virtual_ips import NODE, Log, proxy
+from tests.mesh.state.address_log import NODE, Log, proxy
 from tests.support.state.datacenters import outcome
 
 

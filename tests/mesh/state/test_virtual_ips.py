@@ -2,9 +2,8 @@
 
 import msgspec
 
-from mesh.model.catalog import VIRTUAL_TAG, Node, Proxy, Service, ServiceAddress
+from mesh.model.catalog import VIRTUAL_TAG, Service, ServiceAddress
 from mesh.model.command import (
-    COMMAND_CODEC,
     ConfigEntryDelete,
     ConfigEntrySet,
     Deregister,
@@ -13,35 +12,11 @@ from mesh.model.command import (
     VirtualIpsBegin,
 )
 from mesh.model.config_entry import ConfigEntry
-from mesh.model.query import ListServiceHealth, ListVirtualIps
+from mesh.model.query import ListServiceHealth
 from mesh.state import snapshot, virtual_ips
-from mesh.state.fsm import Fsm
 from mesh.state.queries import run
 from mesh.state.screening import result_without_log
-from mesh.state.store import Store
-
-NODE = Node("n1", "10.0.0.1")
-
-
-class Log:
-    def __init__(self, *commands):
-        self.fsm = Fsm(Store())
-        self.index = 0
-        for command in commands:
-            self.apply(command)
-
-    def apply(self, command):
-        self.index += 1
-        self.fsm.apply(self.index, COMMAND_CODEC.encode(command))
-
-    def addresses(self):
-        return {row.service: row.address for row in run(self.fsm.store, ListVirtualIps()).value}
-
-
-def proxy(name, number=1, **fields):
-    fields.setdefault("port", 20000)
-    service_id = f"{name}-{number}"
-    return Register(NODE, Service("p", service_id, kind="connect-proxy", proxy=Proxy(name), **fields))
+from tests.mesh.state.address_log import NODE, Log, proxy
 
 
 def test_services_that_speak_mtls_get_addresses_in_order_and_the_others_none():

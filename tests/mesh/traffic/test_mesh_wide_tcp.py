@@ -63,7 +63,8 @@ def test_the_chains_are_those_of_the_previous_release_without_a_protocol(without
     built_in = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": dict(STORED_DEFAULTS)})
     config = effective({}, [*entries, built_in, ConfigEntry(*key, {"Config": {"protocol": "tcp"}})])
     chains = {name: compile_chain(name, config, datacenter="dc1") for name in SERVICES}
-    assert json.loads(msgspec.json.encode(chains)) == without_protocol
+    for name, former in without_protocol.items():
+        assert json.loads(msgspec.json.encode(chains[name])) == former | {"dialed": None}
     assert {name for name, chain in chains.items() if chain.protocol == "http"} == {
         "split", "routed", "backend", "pooled", "shifted",
     }  # fmt: skip

@@ -16,7 +16,7 @@ from mesh.proxyconfig.unavailable import unavailable_ports
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
 from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.chain import compile_chain, followed_services
-from tests.agent.host.sidecars.test_virtual import instance
+from tests.agent.host.sidecars.instance_rows import instance
 
 HERE = CallerContext("dc1", "td", None, hold_ms=(30000, 10000))
 ADDRESSES = {"primary": "252.0.0.1", "replica": "252.0.0.2", "eu": "252.0.0.3"}

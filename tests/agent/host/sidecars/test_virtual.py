@@ -7,8 +7,7 @@ import pytest
 from msgspec.structs import replace
 
 from agent.common.definitions.resources import read_resources
-from mesh.model.catalog import Node, Proxy, Service, ServiceAddress, ServicePort, TransparentProxy, Upstream, VirtualIp
-from mesh.model.check import Check, ServiceHealth
+from mesh.model.catalog import ServiceAddress, ServicePort, Upstream, VirtualIp
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import MODE_KEY, Intention
 from mesh.model.workload_ports import WORKLOAD_PORTS
@@ -18,6 +17,7 @@ from mesh.proxyconfig.virtual import VirtualListeners, virtual_services
 from mesh.subscriptions.topics import sidecar_row
 from mesh.traffic.chain import compile_chain
 from mesh.traffic.effective import traffic_config
+from tests.agent.host.sidecars.instance_rows import instance
 from tests.support.resources.effective import effective
 
 API, DB = VirtualIp("api", "240.0.0.1"), VirtualIp("db", "240.0.0.2")
@@ -43,12 +43,6 @@ def test_services_that_may_allow_the_caller_are_served(rules, default_allow, fou
 def test_a_service_in_audit_mode_is_served():
     entries = {("service-defaults", "db"): ConfigEntry("service-defaults", "db", {}, {MODE_KEY: "audit"})}
     assert virtual_services((API, DB), (), entries, source="web", default_allow=False) == (DB,)
-
-
-def instance(name, number, *, directly=False, status="passing", **fields):
-    proxy = Proxy(name, local_service_port=5432, transparent_proxy=TransparentProxy(dialed_directly=directly))
-    service = Service("p", f"{name}-{number}", kind="connect-proxy", port=20000, proxy=proxy, **fields)
-    return ServiceHealth(Node(f"n{number}", f"10.0.0.{number}"), service, (Check(f"n{number}", "c", "c", status),))
 
 
 def listeners(*services, rows=(), entries=None, declared=(), former=None, warnings=None):

@@ -4,7 +4,6 @@ import json
 
 import pytest
 
-from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.analysis.checks.gateway_routes import gateway_route_findings
 from agent.interfaces.analysis.explanation import ExplainedRequest
 from agent.interfaces.analysis.gateway_state import GatewayReader
@@ -15,6 +14,7 @@ from mesh.model.command import FormatsBegin, Register
 from mesh.model.formats import LEVEL
 from mesh.model.query import ReadOptions
 from mesh.model.sites import REDIRECT_PREFIX, SITE_PREFIX
+from tests.agent.interfaces.analysis.edges import no_edges
 from tests.support.credentials.secrets import secret
 from tests.support.gateways import gateway_api
 from tests.support.gateways.ingresses import HOST, ingress, ingress_class, path
@@ -156,10 +156,6 @@ async def test_the_default_policy_decides_as_it_does_for_the_gateway(mesh, defau
     asked = ExplainedRequest("edge", "", url=f"http://{HOST}/")
     explained = await explain_url(mesh.backend, state, asked, (), gather=no_edges, **settings)
     assert explained.admission.status == (200 if default_allow else 403)
-
-
-async def no_edges(_service):
-    return EdgesGathered((), (), ())
 
 
 async def test_the_principal_in_the_advice_admits_the_gateway(mesh):

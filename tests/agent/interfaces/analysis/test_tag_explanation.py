@@ -7,7 +7,7 @@ from mesh.errors import InvalidRequest
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.command import FormatsBegin, Register, VirtualIpsBegin
 from mesh.model.formats import LEVEL
-from tests.agent.interfaces.analysis.test_topology_explanation import no_edges
+from tests.agent.interfaces.analysis.edges import no_edges
 
 
 async def explained(api, name):

@@ -2,7 +2,6 @@
 
 import pytest
 
-from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.analysis.explanation import ExplainedRequest
 from agent.interfaces.analysis.gateway_state import GatewayReader
 from agent.interfaces.analysis.url_explanation import explain_url
@@ -10,14 +9,11 @@ from mesh.model.catalog import Node, Service
 from mesh.model.command import FormatsBegin, Register
 from mesh.model.formats import LEVEL
 from mesh.model.query import ReadOptions
+from tests.agent.interfaces.analysis.edges import no_edges
 from tests.support.gateways.istio_gateways import SELECTOR, gateway, routes, server, text_of, to
 from tests.support.state.api_server import register
 
 LISTED, OTHER = "192.0.2.7", "192.0.2.8"
-
-
-async def no_edges(_service):
-    return EdgesGathered((), (), ())
 
 
 @pytest.mark.parametrize(
