@@ -12,6 +12,7 @@ outlives its listener, a replaced worker gets no configuration, and only gossip 
 """
 
 from collections.abc import Mapping, Sequence
+from typing import Final
 
 import msgspec
 
@@ -19,6 +20,8 @@ from mesh.model.check import SERF_HEALTH_ID, ServiceHealth
 from mesh.model.last_resort import rank_of
 from mesh.model.workload_ports import is_identity_only, only_calls
 from mesh.names import fold
+
+UNREACHED_S: Final = 60.0  # for which a dialed instance is reported after it did not respond; gossip needs less
 
 
 class SilentPeer(msgspec.Struct, frozen=True, kw_only=True):

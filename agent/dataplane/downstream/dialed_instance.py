@@ -21,7 +21,7 @@ from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.proxy.freeze_board import FreezeBoard
 from mesh.proxy.freeze_watch import Waiter
-from mesh.proxy.lost_peers import SilentPeer
+from mesh.proxy.lost_peers import UNREACHED_S, SilentPeer
 from mesh.proxy.port_selection import selects_http2
 
 
@@ -78,8 +78,9 @@ class DialedInstance(Instance):
         """Return whether the peer is a client. A proxy that announces HTTP/2 may be balancing over instances."""
         return accepted.tls is None or not selects_http2(accepted.tls.selected_alpn_protocol())
 
-    def is_lost(self, lost: frozenset[SilentPeer]) -> bool:
-        return self._gets_all_calls() and instance_at(self.endpoint) in lost
+    def unreached_peer(self) -> SilentPeer | None:
+        is_unreached = self._target.reactor.now < self.endpoint.unreached_at + UNREACHED_S
+        return instance_at(self.endpoint) if is_unreached and self._gets_all_calls() else None
 
     def is_in_doubt(self) -> bool:
         return self._probe.is_in_doubt or (self._probe.watch.is_closed and not self._target.is_local)

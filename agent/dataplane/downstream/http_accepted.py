@@ -46,8 +46,8 @@ class Instance(Protocol):
     def is_restarting(self) -> bool:
         """Return whether new calls are held."""
 
-    def is_lost(self, lost: frozenset[SilentPeer]) -> bool:
-        """Return whether the instance is one of these, and its clients' calls have nowhere else to go."""
+    def unreached_peer(self) -> SilentPeer | None:
+        """Return the instance if it has just been unreachable, and its clients' calls have nowhere else to go."""
 
     def is_in_doubt(self) -> bool:
         """Return whether a probe is outstanding."""
@@ -261,10 +261,10 @@ class HttpAccepted(Accepted):
         if instance is not None and instance.is_remote():
             self.last()
 
-    def leave_lost_instance(self, lost: frozenset[SilentPeer]) -> None:
+    def unreached_instance(self) -> SilentPeer | None:
+        """Return the instance that the client has dialed, if that is unreachable."""
         instance = self.instance
-        if instance is not None and instance.is_lost(lost):
-            self.last()
+        return None if instance is None else instance.unreached_peer()
 
     def reports_close(self) -> bool:
         """Return whether the peer is a sidecar that has to learn of the application's `Connection: close`."""

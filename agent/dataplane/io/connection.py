@@ -879,9 +879,6 @@ class Connection(TransportOwner):
         """Return what identifies the peer in the catalog, or None if it is not there."""
         return None
 
-    def leave_lost_instance(self, lost: frozenset[SilentPeer]) -> None:
-        """Make the client reconnect if it has dialed one of these instances."""
-
     def connected(self) -> None:
         """Handle the success of `connect`."""
 

@@ -80,12 +80,12 @@ def _has_peer(sock: Socket) -> bool:
 
 
 def instance_at(endpoint: Endpoint) -> SilentPeer | None:
-    """Return what identifies an endpoint in the catalog, or None if it does not come from there."""
+    """Return what identifies an endpoint in the catalog, or None if no client calls it as an instance there."""
     target = endpoint.target
     node, separator, _ = endpoint.id.partition("/")
-    if target.is_local or not separator:
+    service = endpoint.imported or target.metrics.labels.get("consul_destination_service")  # a collector has none
+    if target.is_local or not separator or service is None:
         return None
-    service = endpoint.imported or target.metrics.labels["consul_destination_service"]
     has_mtls = isinstance(target.transport, MutualTls)
     return SilentPeer(service=service, node=node, has_mtls=has_mtls, is_removed=endpoint.removed)
 
@@ -374,7 +374,7 @@ class Dialed(Connection):
         self.reactor.repeats.warning("busy", text, self.describe(), "TLS" if awaits_tls else "TCP")
         self.set_deadline(min(self.reactor.now + self.endpoint.target.connect_timeout_s, self._dialed_at + BUSY_WAIT_S))
         self._has_waited = awaits_tls
-        self.reactor.has_silent_peers = True
+        self.endpoint.mark_unreached()
         # The kernel's backoff would grow to a minute, and delay the later calls that wait for this connection.
         if not awaits_tls and not self._reconnect():
             self._lose(CONNECT_TIMED_OUT)
@@ -423,6 +423,10 @@ class Dialed(Connection):
         if self._is_source_dropped():
             return False
         return self.has_caller() and not endpoint.target.has_alternative(endpoint.key, NEVER, endpoint.address)
+
+    def _peer_died(self) -> None:
+        self.endpoint.mark_unreached()
+        super()._peer_died()
 
     def peer_instance(self) -> SilentPeer | None:
         return instance_at(self.endpoint)

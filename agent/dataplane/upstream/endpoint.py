@@ -48,7 +48,7 @@ class Endpoint:
         "envoy_rules", "ewma", "handshakes", "health", "host", "hosts", "id", "idle_relays", "imported",
         "is_callers_choice", "is_guess", "joined_at", "key", "locality", "mesh_sni", "place", "port", "priority",
         "refuses_quick_curve", "rejects_alpn", "removed", "server_name", "source_ip", "spiffe_id", "target",
-        "unanswered", "unconnected", "uses_loopback", "was_reached", "weight",
+        "unanswered", "unconnected", "unreached_at", "uses_loopback", "was_reached", "weight",
     )  # fmt: skip
 
     def __init__(self, target: TargetBase, config: EndpointConfig) -> None:
@@ -88,6 +88,7 @@ class Endpoint:
         self.handshakes = HandshakeQueue()
         self.was_reached = False  # it has completed a TCP handshake, so no firewall was in the way
         self.connect_failed_at = -NEVER
+        self.unreached_at = -NEVER  # of the last `mark_unreached`, unless a connection has succeeded since
         self._is_ejected = False  # as last logged
         self.refuses_quick_curve = False  # once set, all of this host's groups are offered to it
         self.rejects_alpn = False  # it fails a handshake that offers only protocols which it does not know
@@ -168,6 +169,7 @@ class Endpoint:
         self.target.metrics.endpoint(self.place).failed(
             SLOW_HANDSHAKE if reason == HANDSHAKE_TIMED_OUT else UNREACHABLE
         )
+        self.mark_unreached()
         now = self.connect_failed_at = self.target.reactor.now
         if now >= self._warn_at:
             is_first = self._warn_at == _NOT_FAILING
@@ -175,13 +177,19 @@ class Endpoint:
             level = logging.INFO if is_first else logging.WARNING
             _LOG.log(level, "%s cannot be reached at %s: %s", self.target.name, self.host, reason)
 
+    def mark_unreached(self) -> None:
+        """Record a sign that its host may be lost (`agent.dataplane.silent_peers`)."""
+        if not self.target.is_local:
+            self.unreached_at = self.target.reactor.now
+            self.target.reactor.has_silent_peers = True
+
     def has_alternative(self, began_at: float) -> bool:
         """Return whether an attempt could move to an endpoint at which its call has not already failed."""
         return self.target.has_alternative(self.key, began_at - CONNECT_ATTEMPTS_MAX * self.target.connect_timeout_s)
 
     def connect_succeeded(self) -> None:
         """End a series of failures, so that the next one is logged."""
-        self._warn_at = _NOT_FAILING
+        self._warn_at, self.unreached_at = _NOT_FAILING, -NEVER
 
     def condition(self) -> str:
         """Return the condition for a call now, or "" if the endpoint's health is known. Panic mode needs none."""

@@ -4,6 +4,7 @@ import pytest
 import trio
 
 from agent.dataplane.telemetry.otlp import encode_resource
+from agent.dataplane.upstream.dialed import instance_at
 from agent.interfaces.analysis.checks.telemetry import check_exports
 from mesh.errors import ConfigError
 from mesh.proxy.collector import proxy_resource
@@ -32,6 +33,14 @@ async def test_a_service_of_another_namespace_gets_no_exports(autojump_clock):
         for namespace, endpoints in (("tracing", 0), ("team", 1)):
             await mesh.apply(settings(f"{namespace}/jaeger", app.port))
             assert [len(target.endpoints) for target in targets(mesh)] == [endpoints]
+
+
+async def test_a_collector_in_the_mesh_is_never_reported_as_a_silent_peer(autojump_clock):
+    async with manifest_mesh() as mesh:
+        app = await mesh.add("jaeger", namespace="team")
+        await mesh.apply(settings("team/jaeger", app.port))
+        endpoints = [endpoint for export in mesh.tables.exports._all() for endpoint in export.target.endpoints]
+        assert [instance_at(endpoint) for endpoint in endpoints] == [None]
 
 
 @pytest.mark.parametrize("home", ["istio-system", "default"])

@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from agent.dataplane.io import peer_monitor
 from agent.dataplane.silent_peers import review_silent_peers
 from mesh.http.head import RequestHead
+from mesh.http2.frames import CANCEL
 from mesh.proxy.liveness import TcpActivity
 from mesh.proxy.lost_peers import SilentPeer
 from mesh.proxy.sidecar_config import CONNECT_TIMEOUT_S, EndpointConfig, WorkerConfig
@@ -109,6 +110,24 @@ async def test_a_grpc_client_loses_its_stream_and_its_connection(autojump_clock,
     review_silent_peers(world.reactor, silent(world))
     await trio.sleep(1)
     assert not stream.receiving
+    assert client.frames.going_away
+
+
+async def test_an_idle_client_of_a_lost_instance_is_asked_to_reconnect(autojump_clock, dialing, network, nursery):
+    world = dialing("http", http2="always")
+    client = Client(await world.connect())
+    nursery.start_soon(client.listen)
+    head = RequestHead(b"POST", b"/shop.Cart/Watch", None, b"api", ((b"content-type", b"application/grpc"),))
+    stream = client.frames.begin(head)
+    await client.flush()
+    await world.app()
+    client.frames.reset(stream, CANCEL)
+    await client.flush()
+    await network.cut()
+    assert not client.frames.going_away
+    assert silent(world) == (SilentPeer(service="api", node="far"),)
+    review_silent_peers(world.reactor, silent(world))
+    await trio.sleep(1)
     assert client.frames.going_away
 
 
