@@ -131,7 +131,7 @@ class DialedListeners:
         """Return the groups at a port, and the names of the targets that they can decide about."""
         if (path, port) not in self._groups:
             here, upstream = self._inputs.surroundings, implied_upstream(self._chain.service)
-            render = UpstreamRender(upstream, self._known, self._chain, here, [])
+            render = UpstreamRender(upstream, self._known, self._chain, here, []).at_addresses()
             is_undeclared = path == "undeclared-port"
             whole = render.undeclared_listener("", port) if is_undeclared else render.listener("", 0, service_port=port)
             rows = [*self._near.values()] if is_undeclared or path == "short-name" else self._known.discovered

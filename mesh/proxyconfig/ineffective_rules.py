@@ -265,6 +265,14 @@ def at_destination(service: str, inbound: ListenerConfig) -> Iterator[Ineffectiv
         yield from _ineffective(service, "name", (kind for kind in is_set if is_set[kind]), _tcp_reason(service))
 
 
+def default_subset_at(service: str, path: CallPath) -> Iterator[IneffectiveRules]:
+    """Yield that a service's default subset has no effect on a path to its instances' own addresses."""
+    reason = (
+        f"a default subset applies only to calls by name; to reach it, call {display_name(service)} by its full name"
+    )
+    return _ineffective(service, path, ("routes",), reason)
+
+
 def _tcp_reason(service: str) -> str:
     return f"its calls are relayed as TCP; if they are HTTP, set the Protocol of {display_name(service)}"
 

@@ -3,9 +3,9 @@
 As without Mesh, an address leads to its own container, whatever its health. The endpoint comes from the local
 registration, so it waits for no server and no check. The service's explicit routes and its policies apply at its
 declared ports (`dialed_chain`). If they choose among subsets or services, they also choose the instance, and so does a
-failover while no instance is healthy. `mesh.proxyconfig.undeclared_ports` has the routes of a container that declares
-none. The service's own retries and ejection lead to its other neighbours in the same network
-(`mesh.proxyconfig.peer_groups`).
+failover while no instance is healthy. `_pinned_target` has the exceptions. `mesh.proxyconfig.undeclared_ports` has the
+routes of a container that declares none. The service's own retries and ejection lead to its other neighbours in the
+same network (`mesh.proxyconfig.peer_groups`).
 """
 
 import dataclasses
@@ -67,10 +67,10 @@ def with_neighbours(
         key = " ".join((address, *own))
         before, rendered = former.get(key, ((), ()))
         if not before or not all(map(operator.is_, before, sources)) or chooses_instances(known.chain):
-            known = _dialed_inputs(known, inputs.surroundings)
+            dialed = _dialed_inputs(known, inputs.surroundings)
             rendered = tuple(
-                _with_sources(_as_dialed(listener, known.chain), address, inputs)
-                for listener in _listeners(neighbour, address, known, inputs, warnings, peers)
+                _with_sources(_as_dialed(listener, dialed.chain), address, inputs)
+                for listener in _listeners(neighbour, address, dialed, inputs, warnings, peers)
             )
         cache.neighbours[key] = sources, rendered
         yield from rendered
@@ -214,14 +214,17 @@ def _listeners(
     known = dataclasses.replace(known, chain=chain)
     render = _renderer(known, row, inputs.surroundings, warnings)
 
+    whole = _pinned_target(chain, inputs.upstreams[name].chain, inputs.surroundings)
+    unrouted_chain = without_routes(chain) if whole is None else replace(without_routes(chain), target=whole)
+
     def unrouted_target(port: int, *, is_declared: bool) -> TargetConfig:
-        plain = _renderer(UpstreamInputs(without_routes(chain), {}), row, inputs.surroundings, [])
+        plain = _renderer(UpstreamInputs(unrouted_chain, {}), row, inputs.surroundings, [])
         listener = plain.listener("", port, service_port=port) if is_declared else plain.undeclared_listener("", port)
         return listener.target
 
     def completed(listener: OutboundListener, *, is_declared: bool) -> OutboundListener:
         unrouted = partial(unrouted_target, listener.bind_port, is_declared=is_declared)
-        if is_own_instance(inputs.surroundings, name) and chooses_instances(chain):
+        if whole is not None:
             listener = _with_target(listener, unrouted())
         if inputs.surroundings.moves_dialed_calls and chooses_instances(chain):
             return with_probe_target(listener, row, unrouted)
@@ -236,6 +239,18 @@ def _listeners(
         )
         yield completed(listener, is_declared=False)
     yield any_port_listener(render, row, address)
+
+
+def _pinned_target(chain: Chain, by_name: Chain | None, here: CallerContext) -> ChainTarget | None:
+    """Return the target of the whole service if its calls stay with the dialed instance, although other routes choose.
+
+    Balancing would send them outside a default subset, or a replica's connection to another instance than its primary.
+    """
+    has_default_subset = by_name is not None and by_name.dialed is not None
+    if not (chooses_instances(chain) and (has_default_subset or is_own_instance(here, chain.service))):
+        return None
+    targets = (target for target in (chain.target, *chain.targets) if target.name == chain.service)
+    return next((target for target in targets if is_whole(target, chain.service) and len(target.instances) == 1), None)
 
 
 def _with_target(listener: OutboundListener, target: TargetConfig) -> OutboundListener:

@@ -1,5 +1,6 @@
 """Rendering of one upstream's listener: the routes of its discovery chain, their targets, and the endpoints."""
 
+import dataclasses
 from collections.abc import Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -174,6 +175,7 @@ class UpstreamRender:
             chain = for_caller(chain, here.egress.labels)
             self._off_mesh = OffMesh(chain, here.egress, known.instances, known.registered, warnings)
         self.ports = ChainPorts(chain, known.instances, self._off_mesh.at_port if self._off_mesh else None)
+        self._upstream = upstream
         self._known = known
         self._chain = chain
         self._here = here
@@ -183,6 +185,13 @@ class UpstreamRender:
     def chain(self) -> Chain:
         """The chain, with the policies that select this caller."""
         return self._chain
+
+    def at_addresses(self) -> "UpstreamRender":
+        """Return the renderer without the service's default subset, which does not apply at an instance's address."""
+        chain = self._chain.dialed
+        if chain is None:
+            return self
+        return UpstreamRender(self._upstream, dataclasses.replace(self._known, chain=chain), chain, self._here, [])
 
     def own_policy(self, target: str) -> TargetPolicy:
         """Return a rendered target's policy, without what a wildcard, the mesh or the caller's own settings add."""

@@ -1,6 +1,6 @@
 """The chains that depend on more than config entries: those of peers' services, prepared queries and regions."""
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Iterable, Mapping, Sequence
 
 import msgspec
 from msgspec.structs import replace
@@ -50,11 +50,13 @@ def destination_chain(label: str, config: TrafficConfig, inputs: RemoteInputs, *
 
 def uses_inputs(label: str, chain: Chain) -> bool:
     """Return whether the chain of a label depends on `RemoteInputs`."""
+    if chain.dialed is not None and uses_inputs(label, chain.dialed):
+        return True
     targets = (chain.target, *chain.targets)
     return bool(query_in(label) or split_label(label)[1].peer) or any(_spans_regions(chain, one) for one in targets)
 
 
-def with_all_datacenters(chain: Chain, config: TrafficConfig, datacenters: Iterable[str]) -> Chain:
+def with_all_datacenters(chain: Chain, config: TrafficConfig, datacenters: Sequence[str]) -> Chain:
     """Add the service's instances in the other datacenters to each target that has Istio's locality failover."""
 
     def extended(target: ChainTarget) -> ChainTarget:
@@ -65,6 +67,8 @@ def with_all_datacenters(chain: Chain, config: TrafficConfig, datacenters: Itera
         others = (replace(own, elsewhere=name, gateway_mode=mode, is_by_region=True) for name in datacenters)
         return replace(target, instances=(own, *others, *target.instances[1:]))
 
+    if chain.dialed is not None:
+        chain = replace(chain, dialed=with_all_datacenters(chain.dialed, config, datacenters))
     if not chain.policies and not chain.selected:
         return chain
     return replace(chain, target=extended(chain.target), targets=tuple(map(extended, chain.targets)))

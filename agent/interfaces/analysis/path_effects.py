@@ -2,6 +2,7 @@
 
 from collections.abc import Collection, Iterable, Iterator
 from contextlib import suppress
+from dataclasses import replace
 
 from agent.interfaces.analysis.admission import InboundSidecar
 from agent.interfaces.analysis.checks.undeclared_ports import skipped_rules
@@ -20,6 +21,7 @@ from mesh.proxyconfig.ineffective_rules import (
     PortRules,
     at_destination,
     at_gateway,
+    default_subset_at,
     merged,
     of_instances,
 )
@@ -57,6 +59,9 @@ def sidecar_effects(
     if caller is None or caller.service.proxy is None:
         return merged(found)
     numbers = _numbers_of(port, rows)
+    if chain.dialed is not None:
+        render = render.at_addresses()
+        rules, by_name = PortRules(render, replace(known, chain=chain.dialed), port), render.listener("", 0)
     by_path: dict[CallPath, dict[str, list[IneffectiveRules]]] = {}
     for dialed in DialedListeners(caller, known, config, datacenter, request).at_ports(numbers):
         row, why = dialed.instance, ""
@@ -65,6 +70,7 @@ def sidecar_effects(
             why = f"{skipped.text}; {skipped.advice}" if skipped else ""
         results = by_path.setdefault(dialed.path, {}).setdefault(endpoint_id(row), [])
         results += rules.at_address(dialed, by_name, why)
+        results += default_subset_at(chain.service, dialed.path) if chain.dialed else ()
     return merged((*found, *(result for by_instance in by_path.values() for result in of_instances(by_instance))))
 
 
@@ -81,6 +87,8 @@ def moving_calls(
     if caller is None or caller.service.proxy is None or not (known.discovered and may_have_rule(render.chain)):
         return ()
     numbers = _numbers_of(render.declared_port(), known.discovered)
+    if (whole := render.chain.dialed) is not None:  # at an address, the whole service stands for the default subset
+        targets = {*targets, *(name.replace(render.chain.target.name, whole.target.name, 1) for name in targets)}
     for dialed in DialedListeners(caller, known, config, datacenter, request).at_ports(numbers):
         own = (target for target in (dialed.listener.target, *dialed.listener.targets) if target.movable is not None)
         if any(target.name in targets and not dialed.pinned[target.name] for target in own):

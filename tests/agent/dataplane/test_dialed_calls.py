@@ -244,19 +244,17 @@ SUBSETS = resource("DestinationRule", host="api", subsets=[{"name": "next", "lab
 NEXT = {"destination": {"host": "api", "subset": "next"}}
 TO_NEXT, TO_OTHER = {"route": [NEXT]}, {"route": [{"destination": {"host": "other"}}]}
 SPLIT = {"route": [NEXT | {"weight": 99}, {"destination": {"host": "api"}, "weight": 1}]}
-BY_VERSION = {"v2": {"Filter": "Service.Meta.version == 2"}}
-DEFAULT_SUBSET = {"Kind": "service-resolver", "Name": "api", "DefaultSubset": "v2", "Subsets": BY_VERSION}
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize(
     ("manifest", "routed"),
-    [(routes(TO_NEXT), "b"), (routes(SPLIT), "b"), (routes(TO_OTHER), "c"), (DEFAULT_SUBSET, "b")],
+    [(routes(TO_NEXT), "b"), (routes(SPLIT), "b"), (routes(TO_OTHER), "c")],
 )
 async def test_no_route_diverts_a_scrape(autojump_clock, dialing, manifest, routed):
     async with dialing(meta={"version": "2"}) as dialer:
         await dialer.add("c", "other")
-        await dialer.mesh.apply(manifest, *[SUBSETS] * (manifest is not DEFAULT_SUBSET))
+        await dialer.mesh.apply(manifest, SUBSETS)
         await dialer.set_check("ready", "critical", service_id="a")
         assert (routed, 200) in await dialer.outcomes("a", 3)
         assert await dialer.outcomes("a", 3, "/metrics") == {("a", 503): 3}
@@ -402,9 +400,19 @@ TO_PRIMARY = {"Match": {"HTTP": {"PathPrefix": "/write"}}, "Destination": {"Serv
 async def test_a_default_subset_diverts_no_dialed_address_but_a_route_does(autojump_clock, dialing):
     async with dialing(resolver(DefaultSubset="primary"), tags=("primary",)) as dialer:
         assert await dialer.outcomes("a") == {("a", 503): 10}
-        await dialer.mesh.apply({"Kind": "service-router", "Name": "api", "Routes": [TO_PRIMARY]})
+        await dialer.mesh.apply(
+            resolver(DefaultSubset="primary"), {"Kind": "service-router", "Name": "api", "Routes": [TO_PRIMARY]}
+        )
         assert await dialer.outcomes("a", path="/write") == {("b", 200): 10}
         assert await dialer.outcomes("a") == {("a", 503): 10}
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "http"])
+async def test_a_default_subset_diverts_no_dialed_address_under_a_declared_protocol(autojump_clock, dialing, protocol):
+    defaults = {"Kind": "service-defaults", "Name": "api", "Protocol": protocol}
+    async with dialing(defaults, resolver(DefaultSubset="primary"), tags=("primary",)) as dialer:
+        for instance in "ab":
+            assert {(await dialer.call(instance)).app for _ in range(4)} == {instance}
 
 
 async def test_a_failover_diverts_no_dialed_address_while_an_instance_is_healthy(autojump_clock, dialing):

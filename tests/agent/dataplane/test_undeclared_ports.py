@@ -306,15 +306,16 @@ async def test_with_several_ports_only_the_routes_that_name_one_apply(autojump_c
         assert "matches the port 8083" in (await shop.findings())["no-port"]
 
 
-async def test_a_default_subset_does_not_apply_to_several_ports(autojump_clock, project):
+async def test_a_default_subset_diverts_no_call_to_a_neighbour(autojump_clock, project):
     subsets = {"v2": {"Filter": "Service.Meta.version == v2"}}
     async with project({"Kind": "service-resolver", "Name": "geo", "DefaultSubset": "v2", "Subsets": subsets}) as shop:
         await shop.start("geo", 8083, version="v1")
         await shop.start("next", 8083, service="geo", version="v2")
-        assert await shop.call("geo", 8083) == "next:8083"
-        await shop.report("geo", 8083, 9090, version="v1")
-        assert await shop.call("geo", 8083) == "geo:8083"
-        assert [*await shop.findings()] == ["undeclared-port"]
+        for ports in ((8083,), (8083, 9090)):
+            await shop.report("geo", *ports, version="v1")
+            assert [await shop.call("geo", 8083), await shop.call("next", 8083)] == ["geo:8083", "next:8083"]
+            assert await shop.findings() == {}
+            assert "default subset applies only to calls by name" in await shop.explain("&port=8083")
 
 
 async def test_each_instance_is_called_at_its_own_port(autojump_clock, project):

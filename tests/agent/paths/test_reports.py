@@ -108,6 +108,22 @@ async def test_explain_says_that_a_split_does_not_divert_a_scrape(kind, tmp_path
         assert "a scrape or a health check stays with the dialed instance" in result["Reason"]
 
 
+@pytest.mark.parametrize("kind", [DiscoveredAddress, ShortName, UndeclaredPort])
+async def test_explain_says_that_a_default_subset_diverts_no_dialed_call(kind, tmp_path, autojump_clock):
+    subsets = {"v2": {"Filter": "Service.Meta.version == v2"}}
+    resolver = {"Kind": "service-resolver", "Name": "api", "DefaultSubset": "v2", "Subsets": subsets}
+    router = {"Kind": "service-router", "Name": "api", "Routes": [{"Destination": {"NumRetries": 2}}]}
+    async with running(kind, HTTP, tmp_path) as column:
+        await column.apply([resolver])
+        (result,) = (one for one in (await column.explain())["IneffectiveRules"] if "routes" in one["Rules"])
+        assert (result["Path"], result["Rules"]) == (kind.path, ["routes"])
+        assert "a default subset applies only to calls by name" in result["Reason"]
+        await column.apply([resolver, router, {**TCP, "Protocol": "http"}])
+        explanation = await column.explain()
+        assert "prefers that instance" in str(explanation["Extras"])
+        assert explanation["IneffectiveRules"] == [result]
+
+
 @pytest.mark.parametrize("title", ["Hash", "Request limit"])
 async def test_a_tcp_service_has_no_rules_for_requests(title, tmp_path, autojump_clock):
     async with running(Name, HTTP, tmp_path) as column:

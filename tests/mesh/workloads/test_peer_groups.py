@@ -152,7 +152,7 @@ def test_a_silent_instance_that_may_have_lost_its_role_is_no_standby_for_its_pee
 def test_a_peer_that_has_been_promoted_declines_the_calls_for_a_replica(own, is_confirmed):
     listeners = renderer(EJECTION)(map(confirming, (instance(1, tags=("primary",)), instance(2), instance(3))))
     (group,) = (one.target for one in listeners if is_peer_group(one.bind_address))
-    confirmer = Confirmer(AgentPresence(), OwnHealth(passes=True, tags=own), ())
+    confirmer = Confirmer(AgentPresence(), OwnHealth(passes=True, tags=own))
     assert {confirmer.confirms(endpoint.condition) for endpoint in group.endpoints} == {is_confirmed}
     assert not any(one.target.endpoints[0].condition for one in listeners if one.is_discovered)
 
@@ -232,6 +232,39 @@ def test_ten_times_the_instances_cost_at_most_twelve_times_the_calls_and_bytes(m
         return len(events), len(encode(listeners))
 
     assert all(large <= 12 * small for small, large in zip(cost(20), cost(200), strict=True))
+
+
+PRIMARY_BY_DEFAULT = {
+    "Kind": "service-resolver",
+    "Name": "api",
+    "DefaultSubset": "primary",
+    "Subsets": {"primary": {"Filter": '"primary" in Service.Tags'}},
+}
+
+
+@pytest.mark.parametrize("protocol", ["tcp", "http", "auto"])
+def test_a_default_subset_selects_only_at_the_services_name_also_for_envoy(protocol):
+    rows = instance(1, tags=("primary",)), instance(2, tags=("replica",)), instance(3, tags=("replica",))
+    listeners = renderer(PRIMARY_BY_DEFAULT, protocol=protocol)(rows)
+    reached = {
+        listener.bind_address: {
+            _number(one) for target in (listener.target, *listener.targets) for one in target.endpoints
+        }
+        for listener in listeners
+    }
+    assert reached == {"240.0.0.1": {1}, "10.0.0.1": {1}, "10.0.0.2": {2}, "10.0.0.3": {3}}
+
+    redirected = OutboundListener("127.0.0.1", 15001, TargetConfig("original", (), plain=True), role="transparent")
+    resources = render_for_envoy(Authority().sidecar("web", outbound=(redirected, *listeners)), Options())
+    clusters = [
+        [
+            one["endpoint"]["address"]["socket_address"]["address"]
+            for group in load["endpoints"]
+            for one in group["lb_endpoints"]
+        ]
+        for load in resources.endpoints.values()
+    ]
+    assert sorted(clusters) == [["10.0.0.1"], ["10.0.0.1"], ["10.0.0.2"], ["10.0.0.3"]]
 
 
 def test_envoy_gets_no_group_and_reports_that():

@@ -34,6 +34,7 @@ class SkippedRules(msgspec.Struct, frozen=True, kw_only=True):
 def skipped_rules(chain: Chain, sidecar: Service, port: int) -> SkippedRules | None:
     """Return why rules are skipped at a port that a container does not declare, or with 0 at all such ports."""
     name, listening = chain.service, listening_ports(sidecar)
+    chain = chain.dialed or chain
     if not has_routes(chain):
         return None
     if not declares_no_port(sidecar):
