@@ -598,6 +598,7 @@ class Host:
             nursery.start_soon(self._run_synchronizer)
             follow_tags = partial(self._tag_overrides.run, self._runtime.random_source("tags"))
             nursery.start_soon(self._keep_running, "tag overrides", follow_tags)
+            nursery.start_soon(self._keep_running, "unconfirmed roles", self._synchronizer.follow_unconfirmed_roles)
             nursery.start_soon(self._keep_running, "local files", self.state.store_deferred)
             nursery.start_soon(self._keep_running, "proxy owners", self.owners.run)
             nursery.start_soon(self._keep_running, "open ports", self.observed.run)

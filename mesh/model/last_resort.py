@@ -34,7 +34,7 @@ from mesh.model.cause_sentences import cause_of
 from mesh.model.check import SERF_HEALTH_ID, Check, CheckCause, ServiceHealth
 from mesh.model.envoy_rules import ENVOY_RULES_KEY
 from mesh.model.kubernetes_services import is_from_kubernetes
-from mesh.model.reserved import maintenance_target
+from mesh.model.reserved import is_unconfirmed_role, maintenance_target
 
 Rank = Literal[
     "healthy", "last_resort", "silent", "doubtful", "starting", "terminating", "stopping", "failing", "unready",
@@ -117,4 +117,4 @@ def shows_maintenance(check: Check) -> bool:
 
 
 def _shows_silence(check: Check) -> bool:
-    return check.check_id == SERF_HEALTH_ID
+    return check.check_id == SERF_HEALTH_ID or is_unconfirmed_role(check.check_id)

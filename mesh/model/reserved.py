@@ -1,6 +1,6 @@
 """The service and check IDs and names that are reserved for Mesh itself. They are case-insensitive."""
 
-from mesh.model.check import NODE_MAINTENANCE_ID, SERF_HEALTH_ID, SERVICE_MAINTENANCE_PREFIX
+from mesh.model.check import NODE_MAINTENANCE_ID, SERF_HEALTH_ID, SERVICE_MAINTENANCE_PREFIX, UNCONFIRMED_ROLE_PREFIX
 from mesh.names import fold
 
 SERVER_SERVICE = "consul"  # the name and the ID of the service that the leader registers for each server
@@ -16,6 +16,11 @@ def is_serf_health(check_id: str) -> bool:
     return fold(check_id) == fold(SERF_HEALTH_ID)
 
 
+def is_unconfirmed_role(check_id: str) -> bool:
+    """Return whether the ID is that of the check which the leader adds to the primary of a host that returns."""
+    return fold(check_id).startswith(UNCONFIRMED_ROLE_PREFIX)
+
+
 def maintenance_target(check_id: str) -> str | None:
     """Return the case-folded ID of the service that a maintenance mode check belongs to.
 
@@ -28,5 +33,5 @@ def maintenance_target(check_id: str) -> str | None:
 
 
 def is_reserved_check(check_id: str) -> bool:
-    """Return whether the ID is `serfHealth`, `_node_maintenance` or `_service_maintenance:*`."""
-    return is_serf_health(check_id) or maintenance_target(check_id) is not None
+    """Return whether the ID is `serfHealth`, `_unconfirmed_role:*`, `_node_maintenance` or `_service_maintenance:*`."""
+    return is_serf_health(check_id) or is_unconfirmed_role(check_id) or maintenance_target(check_id) is not None

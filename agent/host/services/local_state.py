@@ -812,10 +812,11 @@ class LocalState:
         checks = tuple(check for check in owner.stored.checks if fold(check.check_id) != key)
         return replace(owner, stored=replace(owner.stored, checks=checks))
 
-    def _note_unproven(self, keys: Iterable[str]) -> None:
+    def _note_unproven(self, keys: Iterable[str], *, is_restored: bool = False) -> None:
+        """Note the checks that have yet to run. An initial status is no result for a check from before a restart."""
         for key in keys:
             definition = self._checks[key].definition
-            if definition.type not in ("", "ttl", "maintenance") and not definition.status:
+            if definition.type not in ("", "ttl", "maintenance") and (is_restored or not definition.status):
                 self._unproven.add(key)
 
     def _drop_check(self, key: str) -> None:
@@ -905,7 +906,7 @@ class LocalState:
             entry = self._check_entry(definition, service, "api", with_service=False)
             self._put_check(fold(definition.check_id), replace(entry, grant=stored_check.grant))
         self._restore_results(results)
-        self._note_unproven(self._checks)
+        self._note_unproven(self._checks, is_restored=True)
         self._notify(self.keys(), redefined=True)
 
     def _restore_results(self, results: Iterable[StoredResult]) -> None:

@@ -19,6 +19,7 @@ import trio
 from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
+from agent.cluster.state.follow import follow
 from agent.common.rpc.calls import NodeDigestCall
 from agent.host.services.entries import is_reserved
 from agent.host.services.local_state import LocalState
@@ -37,7 +38,9 @@ from mesh.model.check import SERF_HEALTH_ID, Check
 from mesh.model.command import Command, CommandResult, Deregister, Register, Rejected
 from mesh.model.host_workloads import KIND_KEY, is_superseded, is_unlisted
 from mesh.model.mesh_gateways import gains_authorization, with_authorization
-from mesh.model.query import GetNodeServices, ListNodeChecks, ReadOptions
+from mesh.model.query import GetNodeServices, IndexedResult, ListNodeChecks, ReadOptions
+from mesh.model.reserved import is_unconfirmed_role
+from mesh.model.unconfirmed_roles import has_sole_role
 from mesh.names import fold
 
 FULL_SYNC_INTERVAL_S = 60.0
@@ -123,6 +126,8 @@ class Synchronizer:
         self._catalog_services: dict[str, Service] | None = None
         self._deferred_until: dict[str, float] = {}
         self._denied: dict[str, _Denial] = {}
+        self._unconfirmed: dict[str, Check] = {}  # by ID; see `mesh.model.unconfirmed_roles`
+        self._has_had_role = trio.Event()
         self.denials = Subscribers[[str]]()  # notified of the key, whenever a registration is denied or no longer is
         self._changed = trio.Event()
         self._appeared = trio.Event()
@@ -226,6 +231,31 @@ class Synchronizer:
         finally:
             unsubscribe()
 
+    async def follow_unconfirmed_roles(self) -> NoReturn:
+        """Notice the leader's checks on this host's roles without a full sync. Other hosts need no such query."""
+
+        def receive(result: IndexedResult[tuple[Check, ...]]) -> None:
+            self._note_unconfirmed(result.value)
+            if self._unconfirmed:
+                self._wake()
+
+        await self._has_had_role.wait()
+        await follow(self._backend, ListNodeChecks(self._node().node), receive, rng=self._rng)
+
+    def _note_unconfirmed(self, checks: Iterable[Check]) -> None:
+        self._unconfirmed |= {check.check_id: check for check in checks if is_unconfirmed_role(check.check_id)}
+
+    async def _confirm_roles(self, known: "_CatalogCache") -> None:
+        """Remove the leader's check from each instance whose checks have run. The catalog must have their results."""
+
+        def has_results(service_id: str) -> bool:
+            checks = *self._state.checks_of(""), *self._state.checks_of(service_id)
+            return all(self._state.is_proven(check.check_id) for check in checks)
+
+        for check in [check for check in self._unconfirmed.values() if has_results(check.service_id)]:
+            del self._unconfirmed[check.check_id]  # after a failure, the full sync finds it again
+            await self._apply(known, Deregister(check.node, check_id=check.check_id))
+
     async def _pause(self) -> None:
         """Wait until it is time to retry a failed sync.
 
@@ -306,6 +336,7 @@ class Synchronizer:
             self._has_unwritten = True
             await self._write_round(known)
         self._has_unwritten = False
+        await self._confirm_roles(known)
 
     def _has_writes(self, now: float) -> bool:
         """Return whether a write is known to be due. It must not wait for the agent's turn to reconnect."""
@@ -335,6 +366,7 @@ class Synchronizer:
         checks = await self._backend.read(ListNodeChecks(node.node), options)
         if self._reconnection.is_paced:
             self._read_digest = catalog_digest(services.value, checks.value)
+        self._note_unconfirmed(checks.value)
         return _CatalogCache(services.value, checks.value)
 
     async def _is_unchanged(self, node: str) -> bool:
@@ -419,6 +451,8 @@ class Synchronizer:
         services = [service for key, service in found.items() if key not in reserved]
         checks = [check for key in keys if key not in reserved for check in self._state.checks_of(key)]
         deferred = self._defer(known, checks)
+        if any(map(has_sole_role, services)):
+            self._has_had_role.set()
         commands = plan(
             map(with_authorization, map(self._published, services)),
             map(for_previous, checks) if self._omits_causes else checks,
@@ -580,7 +614,8 @@ class _CatalogCache:
         self.checks: dict[str, dict[str, Check]] = {}
         self._owners: dict[str, str] = {}
         for check in checks:
-            self._put(check)
+            if not is_unconfirmed_role(check.check_id):  # it is not the agent's, and must outlast the first writes
+                self._put(check)
 
     def removes_workload(self, command: Command) -> bool:
         service = self.services.get(fold(command.service_id)) if isinstance(command, Deregister) else None

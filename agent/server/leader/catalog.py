@@ -36,6 +36,7 @@ from mesh.model.discovered import proof_for, proof_in
 from mesh.model.kubernetes_services import is_from_kubernetes
 from mesh.model.query import GetNodeServices, ListNodeChecks, ListNodes
 from mesh.model.transaction import CheckOperation
+from mesh.model.unconfirmed_roles import unconfirmed_role_checks
 from mesh.names import fold
 from mesh.state import queries
 from mesh.state.store import Store
@@ -206,6 +207,7 @@ class CatalogReconciler:
         reached = {self._own_name, *(member.name for member in await self._responding([*due.values()]))}
         for name, member in due.items():
             if name in reached and (node := catalog.nodes.get(fold(name))):
+                await self._doubt_roles(member)
                 check = replace(serf_health(name, "passing"), notes=proof_for(member.address))
                 await self._commit(Register(node, None, (check,), skip_node_update=True))
             elif self._pings[name] == PROOF_PINGS_MAX:
@@ -355,12 +357,21 @@ class CatalogReconciler:
             )
             _LOG.error(text, node.node, node.address)
             return
+        await self._doubt_roles(member)
         # The agent owns the rest of its node's row (meta, tagged addresses) and may register it while this write is in
         # flight. skip_node_update creates a missing row but does not overwrite an existing one.
         skip = existing is None or existing.node == node
         await self._commit(Register(node, None if has_service else service, (check,), skip_node_update=skip))
         if existing is None:
             _LOG.info("member %s joined, registering it in the catalog", member.name)
+
+    async def _doubt_roles(self, member: Member) -> None:
+        """Keep the primaries of a member that had failed out of service. An agent of PREVIOUS would not end that."""
+        if agent_level(member.tags) == PREVIOUS.level or not self._has_check(serf_health(member.name, "critical")):
+            return
+        if (found := queries.run(self._store, GetNodeServices(member.name)).value) is not None:
+            for check in unconfirmed_role_checks(member.name, found.services):  # singly, since one may deregister
+                await self._commit(Register(found.node, None, (check,), skip_node_update=True))
 
     def _is_taken(self, node: Node, names_by_id: _NamesById) -> bool:
         """Return whether another live member has the same node ID, and log an error if so.
