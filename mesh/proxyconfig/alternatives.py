@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from mesh.errors import ConfigError
 from mesh.model.check import ServiceHealth
 from mesh.model.host_workloads import CLOSED_PORTS_KEY, KIND_KEY
-from mesh.model.last_resort import RUNNING_LAST_RESORTS
+from mesh.model.last_resort import RUNNING_LAST_RESORTS, rank_of
 from mesh.model.port_lists import parse_ports
 from mesh.model.tag_roles import is_sole_role, roles_in
 from mesh.proxyconfig.endpoints import endpoint_id, endpoint_of, matching_instances
@@ -32,9 +32,13 @@ def has_alternative(
 
 
 def may_lose_role(own_id: str, rows: Sequence[ServiceHealth]) -> bool:
-    """Return whether another instance may take over a role of `own_id`. No call must then wait for its next run."""
+    """Return whether another instance may take over a role of `own_id`. No call must then wait for its next run.
+
+    A former primary keeps its tag while its agent or its check fails, so it does not count as sharing that tag.
+    """
     own = (tag for row in rows if endpoint_id(row) == own_id for tag in row.service.tags if is_sole_role(tag))
-    return any(tag not in row.service.tags for tag in own for row in rows)
+    others = [row for row in rows if endpoint_id(row) != own_id]
+    return any(tag not in row.service.tags or rank_of(row) in ("silent", "failing") for tag in own for row in others)
 
 
 def _can_replace(row: ServiceHealth, own: ServiceHealth) -> bool:

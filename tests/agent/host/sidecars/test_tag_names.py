@@ -177,3 +177,12 @@ def test_only_an_instance_with_the_same_role_is_an_alternative(own, other, can_m
     assert has_alternative(endpoint_id(rows[0]), chain, lambda _: rows, "dc1") == can_move
     assert may_lose_role(endpoint_id(rows[0]), rows) == may_lose
     assert not may_lose_role(endpoint_id(rows[0]), rows[:1])
+
+
+@pytest.mark.parametrize(
+    ("check_id", "cause", "may_lose"), [("serfHealth", None, True), ("role", "", True), ("health", "stopping", False)]
+)
+def test_a_former_primary_with_an_outdated_tag_may_take_the_role_back(check_id, cause, may_lose):
+    own, other = pg(1, "primary"), pg(2, "primary")
+    other = replace(other, checks=(Check(other.node.node, check_id, check_id, "critical", cause=cause),))
+    assert may_lose_role(endpoint_id(own), [own, other]) == may_lose
