@@ -1,9 +1,7 @@
 """Dead peer detection on real sockets, with short settings. A socket filter makes a connection lose its packets."""
 
 import contextlib
-import ctypes
 import socket
-import struct
 
 import pytest
 import trio
@@ -19,29 +17,12 @@ from mesh.proxy import liveness
 from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.traffic.policy import PoolPolicy
 from tests.agent.dataplane.http2_client import Client
+from tests.agent.dataplane.lost_packets import SO_DETACH_FILTER, connected, lose_packets
 from tests.agent.dataplane.own_sidecars import is_a, monitored, until_end
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("sockets")]
-
-SO_ATTACH_FILTER, SO_DETACH_FILTER = 26, 27
-DROP_ALL = ctypes.create_string_buffer(struct.pack("HBBI", 0x06, 0, 0, 0))  # BPF: return 0
-
-
-def lose_packets(connections):
-    for connection in connections:
-        connection.sock.setsockopt(
-            socket.SOL_SOCKET, SO_ATTACH_FILTER, struct.pack("HP", 1, ctypes.addressof(DROP_ALL))
-        )
-
-
-async def connected(world, first=b"x"):
-    client = await world.connect()
-    await client.send_all(first)
-    app = await world.app()
-    await app.receive_some()
-    return client, app
 
 
 async def test_only_connections_between_sidecars_are_probed_by_default(autojump_clock, world_of):

@@ -14,8 +14,8 @@ from mesh.proxy.liveness import TcpActivity
 from mesh.proxy.lost_peers import SilentPeer
 from mesh.proxy.sidecar_config import CONNECT_TIMEOUT_S, EndpointConfig, WorkerConfig
 from tests.agent.dataplane.http2_client import Client
+from tests.agent.dataplane.lost_packets import connected, lose_packets
 from tests.agent.dataplane.own_sidecars import AUTHORITY, until_end
-from tests.agent.dataplane.test_dead_peers import connected, lose_packets
 
 pytestmark = [pytest.mark.sources, pytest.mark.usefixtures("sockets")]
 
