@@ -225,10 +225,7 @@ class Host:
         self._tracing = tracing_from_environment()
         self.sidecars: SidecarManager = self._make_sidecars(backend, acls_enforced)
         self.gateways = self._make_gateways(backend, acls_enforced, servers)
-        self._set_up_monitoring(backend, time, polls, cluster_size)
-        self._lost_peers = LostPeers(
-            gossip, backend, lambda name: self.sidecars.instances(name) or self.gateways.instances(name)
-        )
+        self._set_up_monitoring(backend, time, polls, cluster_size, gossip)
         self._configured_services: set[str] = set()  # IDs from configuration files
         self._configured_checks: set[str] = set()
         self._is_stopping = False
@@ -254,11 +251,14 @@ class Host:
         return AutoSidecars(self.state, lambda: self.node)
 
     def _set_up_monitoring(
-        self, backend: Datacenter, time: ClusterTime, polls: EdgePolls, cluster_size: Callable[[], int]
+        self, backend: Datacenter, time: ClusterTime, polls: EdgePolls, cluster_size: Callable[[], int], gossip: Gossip
     ) -> None:
         self.proxies = ProxyMonitor(self.state, self.external, self._sync_state)
         with_traffic = WorkersWithTraffic(self.workers)
         self._failed_hosts = FailedHosts(lambda: with_traffic.workers)
+        self._lost_peers = LostPeers(
+            gossip, backend, lambda name: self.sidecars.instances(name) or self.gateways.instances(name)
+        )
         self.external_traffic = ExternalTraffic(trio.current_time, self.external.sidecars)
         self.external.subscribe_status(
             lambda one: self.external_traffic.set_connected(one, is_connected=bool(self.external.status(one).streams))
