@@ -3,8 +3,8 @@
 from collections.abc import Iterator, Mapping
 from contextlib import suppress
 from functools import cached_property
-from typing import NamedTuple
 
+import msgspec
 from msgspec.structs import replace
 
 from agent.common.definitions.sidecar import SIDECAR_SUFFIX
@@ -24,7 +24,7 @@ from mesh.traffic.chain import Chain, compile_chain
 from mesh.traffic.effective import general_config
 
 
-class Instance(NamedTuple):
+class Instance(msgspec.Struct, frozen=True, kw_only=True):
     """A sidecar with its node, and with its application's registration if that is on the same node."""
 
     host: NodeHealth
@@ -75,7 +75,7 @@ class StoredCluster:
         for host in self.nodes:
             applications = {fold(service.service_id): service for service in host.services if not service.kind}
             for sidecar in (service for service in host.services if service.kind == SIDECAR_KIND):
-                instance = Instance(host, sidecar, _application_of(sidecar, applications))
+                instance = Instance(host=host, sidecar=sidecar, application=_application_of(sidecar, applications))
                 found.setdefault(fold(service_of(sidecar)), []).append(instance)
         return found
 

@@ -186,7 +186,7 @@ def undeclared_ports(cluster: StoredCluster) -> Iterator[Change]:
     containers = (sidecar for sidecar in cluster.sidecars if sidecar.proxy_settings.container_interfaces)
     for sidecar in _without(cluster, "detect_undeclared_ports", containers):
         name, ports = service_of(sidecar), listening_ports(sidecar)
-        if ports and (chain := cluster.chain(name)) and (has_routes(chain) or _has_request_policies(chain)):
+        if ports and (chain := _dialed_chain(cluster, name)) and (has_routes(chain) or _has_request_policies(chain)):
             yield Change(
                 kind="rule",
                 subject=f"port {format_names(map(str, ports))} of {name}",
@@ -194,6 +194,11 @@ def undeclared_ports(cluster: StoredCluster) -> Iterator[Change]:
                 f"them; {_callers(cluster, name)}",
                 fix="review the rules, and delete what should not apply",
             )
+
+
+def _dialed_chain(cluster: StoredCluster, name: str) -> Chain | None:
+    chain = cluster.chain(name)
+    return chain and (chain.dialed or chain)
 
 
 def _has_request_policies(chain: Chain) -> bool:
@@ -207,7 +212,8 @@ def dialed_calls(cluster: StoredCluster) -> Iterator[Change]:
     for name, instances in (
         by_service(dialed) if _without(cluster, ProxySettings.move_dialed_calls.key, cluster.sidecars) else ()
     ):
-        if len(instances) > 1 and (chain := cluster.chain(name)) and (may_have_rule(chain) or has_routes(chain)):
+        chain = _dialed_chain(cluster, name)
+        if len(instances) > 1 and chain and (may_have_rule(chain) or has_routes(chain)):
             yield Change(
                 kind="moved",
                 subject=f"calls to an address of {name}",

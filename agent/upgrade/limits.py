@@ -4,7 +4,9 @@ Services that only follow the mesh-wide protocol share one entry, because one se
 """
 
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Final, NamedTuple
+from typing import Final
+
+import msgspec
 
 from agent.upgrade.change import Change, format_names
 from agent.upgrade.cluster import StoredCluster, by_service, service_of
@@ -18,7 +20,7 @@ from mesh.traffic.effective import is_http_like
 from mesh.traffic.route import Forward, Rule
 
 
-class _Default(NamedTuple):
+class _Default(msgspec.Struct, frozen=True, kw_only=True):
     """A former default, with the setting that keeps it for one service and for the whole mesh."""
 
     text: str
@@ -28,36 +30,37 @@ class _Default(NamedTuple):
 
 
 _RESPONSE: Final = _Default(
-    "the timeout of 15 s until a response begins",
-    'RequestTimeout = "15s" in its service-resolver (this also ends longer downloads and gRPC streams, so not for a '
-    "service that has those)",
-    "Config.response_timeout_ms = 15000 in proxy-defaults",
+    text="the timeout of 15 s until a response begins",
+    own_fix='RequestTimeout = "15s" in its service-resolver (this also ends longer downloads and gRPC streams, so '
+    "not for a service that has those)",
+    general_fix="Config.response_timeout_ms = 15000 in proxy-defaults",
 )
 _IDLE_REQUEST: Final = _Default(
-    "the idle timeout of 5 min for requests",
-    "local_idle_timeout_ms = 300000 in its sidecars' Config or in proxy-defaults (3600000 for gRPC or WebSockets)",
-    "Config.local_idle_timeout_ms = 300000 in proxy-defaults (3600000 for gRPC or WebSockets)",
+    text="the idle timeout of 5 min for requests",
+    own_fix="local_idle_timeout_ms = 300000 in its sidecars' Config or in proxy-defaults "
+    "(3600000 for gRPC or WebSockets)",
+    general_fix="Config.local_idle_timeout_ms = 300000 in proxy-defaults (3600000 for gRPC or WebSockets)",
 )
 _IDLE_CONNECTION: Final = _Default(
-    "the idle timeout of 1 h for TCP connections",
+    text="the idle timeout of 1 h for TCP connections",
     general_fix="Config.tcp_idle_timeout_ms = 3600000 in proxy-defaults",
     pool_fix="tcp.idleTimeout: 1h",
 )
 _INBOUND_CONNECTIONS: Final = _Default(
-    "the limit of 8192 connections to an instance",
-    "MaxInboundConnections = 8192 in its service-defaults",
-    "Config.max_inbound_connections = 8192 in proxy-defaults",
+    text="the limit of 8192 connections to an instance",
+    own_fix="MaxInboundConnections = 8192 in its service-defaults",
+    general_fix="Config.max_inbound_connections = 8192 in proxy-defaults",
 )
-_CONNECTIONS: Final = _Default("the limit of 1024 connections from a caller", pool_fix="tcp.maxConnections: 1024")
+_CONNECTIONS: Final = _Default(text="the limit of 1024 connections from a caller", pool_fix="tcp.maxConnections: 1024")
 _REQUESTS: Final = _Default(
-    "the limits of 1024 active and 1024 pending requests from a caller",
+    text="the limits of 1024 active and 1024 pending requests from a caller",
     pool_fix="http.http2MaxRequests: 1024, http.http1MaxPendingRequests: 1024",
 )
 _ALL_RULES: Final = 'a DestinationRule for the host "*", and of each more specific one'
 _ORDER: Final = (_RESPONSE, _IDLE_REQUEST, _IDLE_CONNECTION, _INBOUND_CONNECTIONS, _CONNECTIONS, _REQUESTS)
 
 
-class _Caller(NamedTuple):
+class _Caller(msgspec.Struct, frozen=True, kw_only=True):
     settings: ProxySettings
     upstream: UpstreamConfig
 
@@ -126,13 +129,14 @@ class _Callers:
             others = self._cluster.transparent + (self._cluster.gateways if chain.is_protocol_declared else [])
             found += ((proxy, plain) for proxy in others)
         callers = [self._caller(proxy, upstream) for proxy, upstream in found]
-        return callers or [_Caller(ProxySettings(self._cluster.mesh_wide), upstream_config(plain, None, []))]
+        general = ProxySettings(self._cluster.mesh_wide)
+        return callers or [_Caller(settings=general, upstream=upstream_config(plain, None, []))]
 
     def _caller(self, proxy: Service, upstream: Upstream) -> _Caller:
         keys = ProxySettings.response_timeout_ms.key, ProxySettings.tcp_idle_timeout_ms.key
         values = {key: value for key in keys if (value := self._cluster.stored_value(proxy, key)) is not None}
         defaults = self._cluster.config.service(service_of(proxy)).entry("service-defaults")
-        return _Caller(ProxySettings(values), upstream_config(upstream, defaults, []))
+        return _Caller(settings=ProxySettings(values), upstream=upstream_config(upstream, defaults, []))
 
 
 def _lost_defaults(

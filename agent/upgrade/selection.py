@@ -78,7 +78,8 @@ def selected_rows(rows: Sequence[ServiceHealth], group: Instances, datacenter: s
 
 def _former_diversions(chain: Chain, instances: Sequence[Instance], datacenter: str) -> Iterator[str]:
     neighbours = [instance for instance in instances if instance.sidecar.proxy_settings.container_interfaces]
-    dialed = [one.row for one in instances if one in neighbours or DISCOVERED_KEY in one.sidecar.meta]
+    discovered = [instance for instance in instances if DISCOVERED_KEY in instance.sidecar.meta]
+    dialed = [instance.row for instance in (*neighbours, *discovered)]
     if not dialed:
         return
     plain, has_several = chain.dialed or chain, len(instances) > 1

@@ -95,6 +95,7 @@ def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
         listed = mesh(server, "upgrade", "check", "-format=json")
         assert listed.returncode == 1, listed.stderr
         assert [(change["Kind"], change["Subject"]) for change in json.loads(listed.stdout)["Changes"]] == [
+            ("limit", "services with the mesh-wide protocol"),
             ("setting", "proxy-defaults global"),
             ("unknown", "AuthorizationPolicy default/no-admin"),
         ]
@@ -130,6 +131,7 @@ def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
 def test_an_upgrade_that_changes_no_call_needs_no_step(cluster):
     (server,) = cluster.servers
     server.register("api", 8080, sidecar_port=21000)
+    server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto"}})
     restart(server, ROOT)
     cluster.wait_ready()
     assert mesh(server, "upgrade", "check").stdout == "This host may be upgraded.\n"

@@ -340,9 +340,19 @@ def test_a_redirect_omits_the_default_port_unless_the_request_has_another(world,
 
 def test_retries_follow_the_route_and_the_applications_headers(world):
     seen = world.servers["a"].requests
+    seen.clear()
     assert (world.get("routes", "/status/409")[0], [one["path"] for one in seen].count("/status/409")) == (409, 3)
     assert world.get("routes", "/status/500", x_envoy_retry_on="5xx", x_envoy_max_retries=1)[0] == 500
     assert [one["path"] for one in seen].count("/status/500") == 2
+
+
+@pytest.mark.parametrize(("size", "attempts"), [(1 << 20, 3), ((1 << 20) + 1, 1)])
+def test_retries_cover_a_body_of_up_to_a_mebibyte(world, size, attempts):
+    with socket.create_connection(("127.0.0.1", world.ports["routes"]), DEADLINE_S) as sock:
+        sock.sendall(b"PUT /status/409 HTTP/1.1\r\nHost: api\r\nContent-Length: %d\r\n\r\n%b" % (size, bytes(size)))
+        assert Peer(sock).read_head().startswith(b"HTTP/1.1 409")
+    lengths = [one["headers"].get("content-length") for one in world.servers["a"].requests]
+    assert lengths.count(str(size)) == attempts
 
 
 @pytest.mark.parametrize("name", ["routes", "until headers"])
@@ -362,6 +372,4 @@ def test_faults_mirrors_and_the_share_of_an_invalid_backend(world):
 def test_the_applications_forwarded_headers_pass_unchanged(world):
     sent = {"x-forwarded-for": "203.0.113.9", "x-forwarded-proto": "https", "x-request-id": "mine"}
     seen = world.get("routes", **sent)[1]["headers"]
-    assert {name: value for name, value in seen.items() if name.startswith("x-")} == sent | {
-        "x-envoy-expected-rq-timeout-ms": "15000"
-    }
+    assert {name: value for name, value in seen.items() if name.startswith("x-")} == sent

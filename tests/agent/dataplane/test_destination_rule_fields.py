@@ -17,6 +17,7 @@ pytestmark = pytest.mark.slow
 KIND = "DestinationRule"
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
 ROUND_ROBIN = {"loadBalancer": {"simple": "ROUND_ROBIN"}}
+RANDOM = {"loadBalancer": {"simple": "RANDOM"}}
 ANYWHERE = {"loadBalancer": {"simple": "ROUND_ROBIN", "localityLbSetting": {"enabled": False}}}
 TO_SUBSET = manifest(
     "VirtualService", {"hosts": ["api"], "http": [{"route": [{"destination": {"host": "api", "subset": "new"}}]}]}
@@ -50,6 +51,12 @@ async def is_mostly_local(mesh):
 async def takes_turns(mesh):
     order = await apps(mesh)
     return len(set(order)) == 3 and order[:-3] == order[3:]
+
+
+async def is_random(mesh):
+    """The default takes turns among idle instances, so round robin would not show that the algorithm applies."""
+    order = await apps(mesh, 48)
+    return len(set(order)) == 3 and order[:-3] != order[3:]
 
 
 def sticky(path="/", headers=None):
@@ -257,13 +264,13 @@ ROWS = [
         {
             "host": "api",
             "trafficPolicy": hashed(useSourceIp=True),
-            "subsets": [{"name": "new", "trafficPolicy": ROUND_ROBIN}],
+            "subsets": [{"name": "new", "trafficPolicy": RANDOM}],
         },
-        takes_turns,
+        is_random,
         True,
         (TO_SUBSET,),
     ),
-    row("loadBalancer.simple", ROUND_ROBIN, takes_turns, True),
+    row("loadBalancer.simple", RANDOM, is_random, True),
     row(
         "loadBalancer.consistentHash.httpHeaderName",
         hashed(httpHeaderName="X-User"),
@@ -414,10 +421,13 @@ ROWS = [
         retries_same_instance,
         True,
     ),
+    row("outlierDetection.consecutive5xxErrors", outlier(consecutive5xxErrors=2), failed(count=9), 2),
     row(
-        "outlierDetection.consecutive5xxErrors maxEjectionPercent", outlier(consecutive5xxErrors=2), failed(count=9), 2
+        "outlierDetection.maxEjectionPercent",
+        outlier(consecutive5xxErrors=2, maxEjectionPercent=10),
+        failed(count=9),
+        3,
     ),
-    row("outlierDetection.consecutiveErrors", outlier(consecutiveErrors=1), failed(count=21), 5),
     row("outlierDetection.consecutiveGatewayErrors", outlier(consecutiveGatewayErrors=1), failed(502, count=6), 1),
     row(
         "outlierDetection.outlierDetectionHttpErrorCodes",
@@ -472,7 +482,8 @@ ELSEWHERE |= {
 ELSEWHERE["workloadSelector.matchLabels.*"] = (f"{EXTERNAL}the_precedence_among_destination_rules",)
 REGIONS = ("tests/agent/dataplane/test_remote_failover.py::test_locality_failover_prefers_the_named_region",)
 ELSEWHERE |= {f"trafficPolicy.loadBalancer.localityLbSetting.failover.{name}": REGIONS for name in ("from", "to")}
-WITHOUT_EFFECT = {"trafficPolicy.retries.retryRemoteLocalities"}  # `mesh apply` prints a note
+# `mesh apply` prints a note for these.
+WITHOUT_EFFECT = {"trafficPolicy.retries.retryRemoteLocalities", "trafficPolicy.outlierDetection.consecutiveErrors"}
 
 
 @contextlib.asynccontextmanager
@@ -518,6 +529,8 @@ async def test_defaults_and_zeros_mean_what_they_mean_in_istio(autojump_clock):
         (distribute("*", {"south/*": 100}, enabled=False), takes_turns, True),
         ({**distribute("nor/*", {"south/*": 100}), "outlierDetection": {}}, takes_turns, True),
         (outlier(consecutive5xxErrors=0), failed(), 7),
+        (outlier(consecutiveErrors=1), failed(), 5),
+        (outlier(consecutiveErrors=1), failed(502), 5),
     ]
     async with shop() as mesh:
         for policy, probe, expected in cases:

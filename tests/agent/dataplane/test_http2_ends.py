@@ -12,7 +12,7 @@ from mesh.http2.multiplexer import ClientMultiplexer, ServerMultiplexer
 from mesh.proxy.capacity import RETAINED_BYTES_MAX
 from mesh.proxy.grpc_call import read_timeout_s
 from mesh.proxy.retry import REPLAY_BYTES_MAX
-from mesh.traffic.policy import RetryPolicy
+from mesh.traffic.policy import RetryPolicy, Timeouts
 from tests.agent.dataplane.own_sidecars import stop_monitors
 from tests.support.peers.http2_peers import GRPC, OK, App, connect, served
 
@@ -147,7 +147,7 @@ async def test_connections_survive_the_timeout_of_their_only_call(autojump_clock
     caller, near, server, far, _ = await begin_call(world, (b"grpc-timeout", b"2S"))
     assert (await next_of(caller, near)).head.header(b"grpc-status") == b"4"
     await trio.sleep(1)
-    caller.end(caller.begin(RequestHead(b"POST", b"/a/next", None, b"api", (GRPC,))))
+    caller.end(caller.begin(RequestHead(b"POST", b"/a/next", None, b"api", (GRPC, (b"grpc-timeout", b"2S")))))
     await near.send_all(caller.take())
     assert (await next_of(caller, near)).head.header(b"grpc-status") == b"4"
     assert not caller.going_away
@@ -242,7 +242,8 @@ def test_the_limit_for_response_headers_is_not_announced_to_the_application(pair
 
 @pytest.mark.parametrize("is_request_complete", [False, True])
 async def test_a_call_that_is_idle_before_its_response_is_unavailable(autojump_clock, world_of, is_request_complete):
-    world = world_of(target={"http2": "always", "request_timeout_s": 15.0, "until_head": True}, local_http2=True)
+    target = {"http2": "always", "request_timeout_s": 15.0, "until_head": True}
+    world = world_of(target=target, local_http2=True, timeouts=Timeouts(idle_s=3600.0))
     near, caller = await world.connect(), ClientMultiplexer()
     stream = caller.begin(RequestHead(b"POST", b"/a/b", None, b"api", (GRPC,), chunked=True))
     if is_request_complete:

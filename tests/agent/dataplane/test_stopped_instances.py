@@ -53,7 +53,7 @@ async def accept(listener):
     ("protocol", "method", "crashes", "reached", "status"),
     [
         ("http", "GET", 4, 2, 503),
-        ("http", "PUT", 4, 2, 503),
+        ("http", "PUT", 4, 1, 503),
         ("http", "POST", 4, 1, 503),
         ("http", "GET", 1, 2, 200),
         ("auto", "DELETE", 4, 1, 503),

@@ -69,6 +69,14 @@ def test_a_default_subset_is_listed_if_it_diverted_a_dialed_address(versions, pl
     assert cluster.listed() == ({ADDRESSES} if is_listed else set())
 
 
+def test_a_default_subset_is_no_route_that_begins_to_apply_at_an_address():
+    cluster = Cluster(move_dialed_calls=None)
+    for _ in range(2):
+        cluster.instance("api", meta={"version": "v1", DISCOVERED_KEY: "8000"})
+    cluster.entry("service-resolver", "api", DefaultSubset="v1", Subsets=VERSIONS)
+    assert cluster.listed() == set()
+
+
 def test_a_default_subset_that_the_routes_never_use_is_not_listed():
     cluster = with_versions("v1", "v2", place="discovered")
     cluster.entry("service-defaults", "api", Protocol="http")
