@@ -4,11 +4,13 @@ Both use Mesh's sessions, KV store and tags. `pg` and its clients have sidecars.
 """
 
 import json
+import re
 import shutil
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from datetime import datetime
 from functools import partial
 
 from tests.acceptance.application import HERE
@@ -150,6 +152,16 @@ class Databases:
     def results(self, client: str, since: float) -> list[Result]:
         *lines, _unfinished = self.server.path(f"/var/log/{client}.json").read_text().split("\n")
         return [result for line in lines if (result := Result(**json.loads(line))).ended >= since]
+
+    def shutdown_of(self, host: Machine, since: float) -> tuple[float, float]:
+        """Return when the next shutdown of `pg` on a host began and ended, by PostgreSQL's own log."""
+        log = host.require("journalctl --unit patroni@pg --output=cat")
+
+        def logged_at(text):
+            times = re.findall(rf"(?m)^(\S+ \S+) UTC \[\d+\] LOG:  {text}$", log)
+            return min(at for stamp in times if (at := datetime.fromisoformat(f"{stamp}Z").timestamp()) >= since)
+
+        return logged_at("received fast shutdown request"), logged_at("database system is shut down")
 
     def wait_for_workers(self) -> None:
         """Wait until each worker has stored an order that was published after this call."""

@@ -1,7 +1,6 @@
 """Clients of a primary follow it through Patroni's switchovers and failovers, no worse than without sidecars."""
 
 import os
-import re
 import time
 from contextlib import contextmanager
 from itertools import pairwise
@@ -14,7 +13,7 @@ from tests.packages.twin.deployment import concurrently
 RECOVERY_MARGIN_S = 10
 DEMOTION_WINDOW_S = CHECK_INTERVAL_S + 1  # the check's result must also reach the client's host
 DEMOTION_MARGIN = 4 * CHECK_INTERVAL_S  # connections; the two clusters' checks run at different moments
-REJECTED_BY_POSTGRESQL = re.compile("FATAL: (the database system is|terminating connection due to administrator)")
+EXIT_S = 0.5  # from PostgreSQL's last log line until its port closes
 
 
 class Outcome:
@@ -22,7 +21,7 @@ class Outcome:
 
     def __init__(self, results):
         self.connections = [result for result in results if result.kind != "stored"]
-        self.errors = [result.error for result in results if result.kind == "failed"]
+        self.failures = [result for result in results if result.kind == "failed"]
         stored_at = [result.ended for result in results if result.kind == "stored"]
         self.pause_s = max((later - earlier for earlier, later in pairwise(stored_at)), default=0)
         # Until its next check, a server that Patroni has just demoted is still the primary to any observer.
@@ -37,7 +36,7 @@ class Outcome:
 
     def __str__(self):
         return (
-            f"of {len(self.connections)} connections, {len(self.errors)} failed, {len(self.in_demotion)} reached the "
+            f"of {len(self.connections)} connections, {len(self.failures)} failed, {len(self.in_demotion)} reached the "
             f"primary in its demotion, and {len(self.misdirected)} another server; "
             f"the worker paused for {self.pause_s:.1f} s"
         )
@@ -94,11 +93,15 @@ def test_each_name_reaches_the_server_with_its_role(databases):
 
 
 def test_a_planned_switchover_fails_only_what_postgresql_rejects(databases):
+    """While it shuts down, PostgreSQL rejects logins, and resets the connections in its listen queue."""
     with observed(databases) as (primary, _, outcomes):
+        requested_at = time.time()
         concurrently(lambda scope: databases.switch_over(scope, primary), PORTS)
     assert_clients_follow_the_primary(outcomes)
+    began, ended = databases.shutdown_of(primary, requested_at)
     for client in ("virtual", "subset"):
-        assert {error for error in outcomes[client].errors if not REJECTED_BY_POSTGRESQL.search(error)} == set(), client
+        failures = outcomes[client].failures
+        assert [one for one in failures if one.ended < began or one.began > ended + EXIT_S] == [], client
 
 
 def test_clients_follow_a_restart_of_the_primary(databases):
@@ -130,4 +133,16 @@ def test_workers_recover_from_the_loss_of_the_primarys_host(databases):
             databases.wait_for_workers()
         finally:
             primary.power_on()
+    assert_clients_follow_the_primary(outcomes)
+
+
+def test_a_primary_that_was_cut_off_gets_no_connection_when_it_returns(databases):
+    """Its agent keeps running, but the catalog has its old tag and its old results."""
+    with observed(databases) as (primary, replica, outcomes):
+        primary.network.set_link(is_connected=False)
+        try:
+            databases.wait_for_promotion(replica)
+            databases.wait_for_workers()
+        finally:
+            primary.network.set_link(is_connected=True)
     assert_clients_follow_the_primary(outcomes)
