@@ -1,6 +1,5 @@
 """The service and the tag that a name such as `primary.pg.virtual.consul` stands for."""
 
-import re
 from typing import Final
 
 from agent.cluster.state.backend import Backend
@@ -9,18 +8,18 @@ from mesh.dns.virtual_names import virtual_address
 from mesh.errors import InvalidRequest
 from mesh.model.query import GetVirtualIp, ReadOptions, ReadQuery
 
-_VIRTUAL_NAME: Final = re.compile(r"(.+)\.virtual\.consul\.?")
+_SUFFIX: Final = ".virtual.consul"
 
 
 async def service_and_tag(backend: Backend, name: str) -> tuple[str, str]:
     """Return any other name unchanged, with the tag "". Raise InvalidRequest if a virtual name does not resolve."""
-    if (found := _VIRTUAL_NAME.fullmatch(name.lower())) is None:
+    if not (absolute := name.lower().removesuffix(".")).endswith(_SUFFIX):
         return name, ""
 
     async def read(query: ReadQuery[object]) -> object:
         return (await backend.read(query, ReadOptions())).value
 
-    names = found[1].split(".")
+    names = absolute.removesuffix(_SUFFIX).split(".")
     row = (await backend.read(GetVirtualIp(names[-1]), ReadOptions())).value
     if row is None:
         raise InvalidRequest(f"{name} does not resolve, because no service {names[-1]} is in the mesh")

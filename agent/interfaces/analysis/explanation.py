@@ -237,8 +237,7 @@ async def explain(
     await located.read_registered(registered_services(for_caller(chain, caller.labels)))
     rows = located.instances.get(label, ()) if is_local(label) else ()
     inputs = UpstreamInputs(chain, followed, located.registered, rows)
-    if tag:
-        inputs, chain = inputs_for_tag(inputs, chain, tag, datacenter)
+    inputs, chain = inputs_for_tag(inputs, chain, tag, datacenter) if tag else (inputs, chain)
     called = CalledPort(label, asked.port, caller.instances, inputs, here)
     listeners = tuple(dict.fromkeys(_listeners(label, caller.instances, config, called)))
     if not _is_known(label, chain, located) and (host := _external_host(label, called, here)) is not None:
@@ -266,22 +265,22 @@ async def explain(
     if not decided:  # no instance receives the request: report what the service's sidecars would decide
         decided = [("", await _without_receiver(asked, choice, located, arrivals))]
     arrival = strictest_decision(decided)
-    admission = direct or arrival.admission
-    if admission.status == 200 and arrival.protocol == "http" and asked.is_bare:
-        admission = _protocol_mismatch(asked, reports) or admission
-    is_routed = listener.router.all_tcp_routes and not detects
+    admission = _unless_mismatched(direct or arrival.admission, asked, arrival, reports)
     may_close = admission.status == 403 and not called.neighbours and not is_http
     effects = partial(_path_effects, asked, caller, called, inputs, config, choice, datacenter, is_http=is_http)
     moves, ineffective = await offload({}, effects, rows=len(rows))
-    remarks = (f"only instances with the tag {tag}",) if tag else moves
     return Explanation(
-        called.protocol if is_http or is_routed else arrival.protocol or called.protocol,
+        _shown_protocol(listener, called, arrival),
         listeners,
         () if split_label(label)[1].peer or query_in(label) else tuple(map(str, config.service(asked.service).sources)),
         choice.skipped,
         choice.rule,
         choice.action,
-        (*choice.extras, *_chosen_by_caller(called, choice), *remarks),
+        (
+            *choice.extras,
+            *_chosen_by_caller(called, choice),
+            *((f"only instances with the tag {tag}",) if tag else moves),
+        ),
         destinations,
         admission.with_remark(caller.remark) if caller.remark else admission,
         called.port,
@@ -298,6 +297,20 @@ async def explain(
         detected=_detected_protocols(reports) if detects else (),
         ineffective=ineffective,
     )
+
+
+def _unless_mismatched(
+    admission: Admission, asked: ExplainedRequest, arrival: Arrival, reports: Sequence[TargetReport]
+) -> Admission:
+    """Return an admission, or the failure of an admitted call that is not HTTP at a destination that expects it."""
+    may_mismatch = admission.status == 200 and arrival.protocol == "http" and asked.is_bare
+    return (_protocol_mismatch(asked, reports) if may_mismatch else None) or admission
+
+
+def _shown_protocol(listener: ListenerConfig, called: "CalledPort", arrival: Arrival) -> str:
+    """Return the protocol of the caller's side if that parses or routes the call, and otherwise the destination's."""
+    is_routed = listener.router.all_tcp_routes and not called.listener.detects
+    return called.protocol if listener.protocol == "http" or is_routed else arrival.protocol or called.protocol
 
 
 async def _call_to_host(
