@@ -4,11 +4,11 @@ import re
 from collections.abc import Mapping
 from typing import Final
 
+from mesh.model.catalog import EXTERNAL_SOURCE
 from mesh.model.kubernetes_services import LOCALITY_KEY, NODE_KEY, ROUTING_KEY
 from mesh.model.kubernetes_services import POD_KEY as POD_KEY
 from mesh.model.node_ports import NETWORK_KEY, NODE_PORT_KEY
 from mesh.model.ports import protocol_by_name
-from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
 
 KUBERNETES: Final = "kubernetes"  # the value of EXTERNAL_SOURCE

@@ -6,11 +6,10 @@ from typing import Final, NamedTuple
 
 from mesh.kubernetes.catalog import KUBERNETES, POD_KEY
 from mesh.kubernetes.objects import Pod
-from mesh.model.catalog import Service
+from mesh.model.catalog import EXTERNAL_SOURCE, Service
 from mesh.model.check import NodeHealth, ServiceHealth
 from mesh.model.kubernetes_services import pod_owner
 from mesh.model.slices import Sliced
-from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.workload_identity import NAMESPACE_KEY
 
 _TEMPLATE_LABELS: Final = {"pod-template-hash": "Deployment", "rollouts-pod-template-hash": "Rollout"}

@@ -20,6 +20,7 @@ EDGE_KINDS: Final[tuple[ServiceKind, ...]] = ("api-gateway", "ingress-gateway")
 GATEWAY_KINDS: Final[tuple[ServiceKind, ...]] = (*EDGE_KINDS, TERMINATING_KIND, MESH_GATEWAY_KIND)
 
 
+EXTERNAL_SOURCE = "external-source"  # the service metadata key that names the registering system
 VIRTUAL_NETWORK = "240.0.0.0/4"  # Consul's range for virtual IPs: reserved and not routed
 DECLARED_TAG = "virtual"  # the tagged address that a registration gives its service, such as a load balancer's
 DECLARED_TAGS = (DECLARED_TAG, "virtual_secondary")  # a dual-stack service has a second one

@@ -4,7 +4,7 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from mesh.model.catalog import SIDECAR_KIND
+from mesh.model.catalog import EXTERNAL_SOURCE, SIDECAR_KIND
 from mesh.model.cause_sentences import cause_of
 from mesh.model.check import Check, CheckCause, CheckStatus, NodeHealth, ServiceHealth, worst_status
 from mesh.model.kubernetes_services import instance_version
@@ -12,7 +12,6 @@ from mesh.model.last_resort import is_silent
 from mesh.model.slices import Sliced, batches, run_to_end
 from mesh.names import fold
 
-EXTERNAL_SOURCE = "external-source"  # the service metadata key that names the registering system
 OUTPUT_LENGTH_MAX = 200  # characters of check output in a summary
 VERSIONS_MAX = 8  # in a summary
 OTHER_FAILING_MAX = 2  # in a summary

@@ -10,12 +10,11 @@ from typing import Annotated, Final
 
 import msgspec
 
-from mesh.model.catalog import Proxy, Service
+from mesh.model.catalog import EXTERNAL_SOURCE, Proxy, Service
 from mesh.model.check import SIDECAR_ALIAS_PREFIX, Check
 from mesh.model.host_workloads import KIND_KEY, LISTENING_PORTS_KEY
 from mesh.model.port_lists import parse_ports
 from mesh.model.ports import PORTS_MAX
-from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.proxy_settings import ProxySettings
 
 WORKLOAD_PORTS: Final = ProxySettings.workload_ports.key

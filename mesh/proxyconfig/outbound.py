@@ -6,12 +6,11 @@ from msgspec.structs import replace
 
 from mesh.acl.ports import TRANSPARENT_PORT
 from mesh.gateways.hostnames import covers
-from mesh.model.catalog import Node, Proxy
+from mesh.model.catalog import EXTERNAL_SOURCE, Node, Proxy
 from mesh.model.destinations import is_local, upstream_label
 from mesh.model.discovered import discovered_addresses
 from mesh.model.egress import RULED_MODES, EgressMode
 from mesh.model.intention import WILDCARD
-from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.proxy.any_port import is_for_any_port
 from mesh.proxy.external_match import PortHosts, is_ip_address
 from mesh.proxy.sidecar_config import (

@@ -62,11 +62,18 @@ def _sources(root: Path) -> dict[str, str]:
 def test_every_new_record_is_a_frozen_keyword_only_struct():
     released, current = _sources(checkout(RELEASES[-1])), _sources(ROOT)
     structs = _structs(released.values()) | _structs(current.values())  # a base class may be gone
+    former = {  # by the file's name, so that a module can move
+        (Path(path).name, name)
+        for path, text in released.items()
+        if text != current.get(path)
+        for name in rigid_records(text, structs)
+    }
     new = [
         f"{path}: {name}"
         for path, text in current.items()
         if text != released.get(path)
-        for name in {*rigid_records(text, structs)} - {*rigid_records(released.get(path, ""), structs)}
+        for name in rigid_records(text, structs)
+        if (Path(path).name, name) not in former
     ]
     how = "use msgspec.Struct with frozen=True and kw_only=True, or comment `# mutable: WHY` or `# positional: WHY`"
     assert sorted(new) == [], how

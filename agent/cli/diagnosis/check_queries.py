@@ -27,8 +27,8 @@ from agent.interfaces.analysis.examination.queries import (
 from agent.interfaces.analysis.traffic_metrics import FailingHop
 from mesh.errors import OUTAGES, Code
 from mesh.findings import kinds
+from mesh.model.catalog import EXTERNAL_SOURCE
 from mesh.model.host_workloads import KIND_KEY
-from mesh.model.summary import EXTERNAL_SOURCE
 
 SAMPLE_S: Final = 3.0
 SAMPLE_CALLS_MAX: Final = 20

@@ -16,11 +16,10 @@ from agent.system.net.listening import listeners
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
 from mesh.authz.bypasses import open_ports_meta
-from mesh.model.catalog import SIDECAR_KIND, Service
+from mesh.model.catalog import EXTERNAL_SOURCE, SIDECAR_KIND, Service
 from mesh.model.envoy_rules import AUDITED, ENVOY_RULES_KEY
 from mesh.model.owners import socket_namespace
 from mesh.model.ports import application_ports
-from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.workload_identity import DENIED_NAMESPACE_KEY
 from mesh.names import fold
 

@@ -19,7 +19,7 @@ from mesh.kubernetes.outsiders.closed_ports import all_findings
 from mesh.kubernetes.outsiders.finding import FINDINGS_KEY, Finding, findings_node
 from mesh.kubernetes.outsiders.policy_objects import NETWORK_POLICY, NetworkPolicy
 from mesh.kubernetes.outsiders.snapshot import Snapshot
-from mesh.model.summary import EXTERNAL_SOURCE
+from mesh.model.catalog import EXTERNAL_SOURCE
 
 PAUSE_S: Final = 2.0
 PAUSE_FACTOR: Final = 50  # times the duration of an analysis, which limits its share of the CPU

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from agent.interfaces.analysis.filters import AnyConnection, path_rejection, with_sent_path
 from mesh.filters.base import Call
-from mesh.filters.chain import explain_filters, route_filters
 from mesh.filters.headers.edits import EditContext
 from mesh.http.fields import Headers
 from mesh.http.head import RequestHead, ResponseHead
@@ -198,6 +197,8 @@ def _context(route: Route, head: RequestHead, target: str = "") -> EditContext:
 
 def _local_responses(route: Route, head: RequestHead) -> Iterator[LocalResponse]:
     """Yield the responses of the route's filters, and its redirect or direct response for the other requests."""
+    from mesh.filters.chain import explain_filters, route_filters  # late, as in `filters`
+
     call = Call(AnyConnection(ServiceRef("")), head, 0.0)
     call.response_edits, call.context = route.response_edits, _context(route, head)
     explain_filters(route_filters(route, None, random.Random(0)), call)

@@ -18,9 +18,9 @@ from mesh.kubernetes.pod_settings.reader import pod_settings
 from mesh.kubernetes.service_routing import location_meta, node_locality, routing_meta
 from mesh.kubernetes.settings import GATEWAY_LABEL, PREFIX
 from mesh.kubernetes.sync.endpoints import Endpoint, EndpointSlice, is_mirror
+from mesh.model.catalog import EXTERNAL_SOURCE
 from mesh.model.kubernetes_services import LOCAL, ROUTING_KEY
 from mesh.model.reserved import is_server_service
-from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.names import qualified_name
 
 NODES: Final = 32  # a transaction takes time in proportion to the rows of its nodes; never change this number

@@ -16,9 +16,8 @@ import msgspec
 from msgspec.structs import replace
 
 from mesh.model.authors import Author
-from mesh.model.catalog import Service, Weights
+from mesh.model.catalog import EXTERNAL_SOURCE, Service, Weights
 from mesh.model.host_workloads import HOLD_KEY, REGISTRATION_HINT, WorkloadSpec, tags_label
-from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.workload_identity import NAMESPACE_KEY, SERVICE_ACCOUNT_KEY
 from mesh.workloads.bypasses import TRUSTED
 

@@ -16,7 +16,7 @@ from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from mesh.errors import ConfigError, MeshError
 from mesh.kubernetes.catalog import KUBERNETES
-from mesh.model.summary import EXTERNAL_SOURCE
+from mesh.model.catalog import EXTERNAL_SOURCE
 
 _LOG = logging.getLogger("mesh.kubernetes")
 

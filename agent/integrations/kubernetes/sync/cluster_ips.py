@@ -19,7 +19,7 @@ from agent.system.error_isolation import isolate
 from mesh.errors import Unreachable
 from mesh.kubernetes.catalog import CLUSTER_KEY, KUBERNETES
 from mesh.kubernetes.objects import Service
-from mesh.model.summary import EXTERNAL_SOURCE
+from mesh.model.catalog import EXTERNAL_SOURCE
 from mesh.model.workload_identity import NAMESPACE_KEY
 from mesh.traffic.neutral import SERVICE_TRAFFIC
 

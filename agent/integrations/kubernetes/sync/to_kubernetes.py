@@ -20,7 +20,7 @@ from mesh.kubernetes.kinds import ENDPOINT_SLICE, SERVICE, Key
 from mesh.kubernetes.objects import Object, Service
 from mesh.kubernetes.sync.endpoints import SYNCED_LABEL, EndpointSlice, is_mirror
 from mesh.kubernetes.sync.to_kubernetes import CatalogNode, Mirror, mirrors
-from mesh.model.summary import EXTERNAL_SOURCE
+from mesh.model.catalog import EXTERNAL_SOURCE
 
 READ_INTERVAL_S: Final = 0.5  # at least this long between reads of the catalog, each of which costs the servers a scan
 _NODES: Final = "/v1/internal/ui/nodes"

@@ -16,9 +16,8 @@ from mesh.errors import ConfigError
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
 from mesh.findings.objects import ObjectRef, entry_ref, service_ref, service_refs, source_ref
-from mesh.model.catalog import VIRTUAL_NETWORK, Service
+from mesh.model.catalog import EXTERNAL_SOURCE, VIRTUAL_NETWORK, Service
 from mesh.model.egress import HTTPS_PORTS
-from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.names import fold
 from mesh.proxyconfig.external import Egress, ExternalHost, egress_of
 from mesh.proxyconfig.proxy_defaults import with_defaults

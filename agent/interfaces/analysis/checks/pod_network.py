@@ -6,8 +6,8 @@ import msgspec
 
 from agent.interfaces.analysis.checks.cluster import list_names
 from mesh.kubernetes.catalog import KUBERNETES, POD_KEY
+from mesh.model.catalog import EXTERNAL_SOURCE
 from mesh.model.node_ports import NETWORK_KEY, NODE_PORT_KEY, NODE_PORTS
-from mesh.model.summary import EXTERNAL_SOURCE
 from mesh.model.workload_identity import SERVICE_ACCOUNT_KEY
 
 

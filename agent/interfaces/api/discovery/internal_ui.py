@@ -24,6 +24,7 @@ from agent.interfaces.api.service_mesh.gateways import GATEWAY_ENTRIES, links_in
 from agent.system.slices import run_sliced
 from mesh.authz import authorize
 from mesh.errors import InvalidRequest
+from mesh.model.catalog import EXTERNAL_SOURCE
 from mesh.model.check import CheckStatus, NodeHealth, ServiceHealth, worst_status
 from mesh.model.config_entry import GENERAL_KINDS
 from mesh.model.intention import WILDCARD, Intention
@@ -38,7 +39,6 @@ from mesh.model.query import (
 )
 from mesh.model.slices import Sliced, visit_in_steps
 from mesh.model.summary import (
-    EXTERNAL_SOURCE,
     CatalogSummary,
     ServiceSummary,
     instances_in_steps,
