@@ -60,7 +60,7 @@ def rank_of(row: ServiceHealth, *, only_passing: bool = False) -> Rank:
     warns, weights = has_warning(row), row.service.weights
     if any(map(shows_maintenance, critical)) or not (warns or weights.passing):
         return "withdrawn"
-    own = [check for check in critical if not _shows_silence(check)]
+    own = [check for check in critical if not shows_silence(check)]
     causes, has_agent = set(map(cause_of, own)), len(own) == len(critical)
     is_unready = bool(own) and (is_from_kubernetes(row.service) or not causes.isdisjoint(POD_CAUSES))
     if warns and (only_passing or not weights.warning):
@@ -87,7 +87,7 @@ def confirms_calls(row: ServiceHealth) -> bool:
 def _may_serve_alone(row: ServiceHealth, *, has_failed: bool) -> bool:
     """Return whether callers may try an instance whose agent is silent."""
     if confirms_calls(row):
-        return all(check.is_repeatable for check in row.checks if not _shows_silence(check))
+        return all(check.is_repeatable for check in row.checks if not shows_silence(check))
     # A gateway has no role. An agent of PREVIOUS must be able to stop for its upgrade without an outage.
     is_gateway = row.service.kind not in ("", SIDECAR_KIND)
     is_previous = row.service.kind == SIDECAR_KIND and all(check.cause is None for check in row.checks)
@@ -116,5 +116,6 @@ def shows_maintenance(check: Check) -> bool:
     return maintenance_target(check.check_id) is not None or cause_of(check) == "maintenance"
 
 
-def _shows_silence(check: Check) -> bool:
+def shows_silence(check: Check) -> bool:
+    """Return whether a check stands for an agent that has failed, or that has not synced since."""
     return check.check_id == SERF_HEALTH_ID or is_unconfirmed_role(check.check_id)

@@ -10,8 +10,8 @@ from collections.abc import Iterable
 from typing import Final
 
 from mesh.model.cause_sentences import cause_of
-from mesh.model.check import SERF_HEALTH_ID, ServiceHealth
-from mesh.model.last_resort import rank_of
+from mesh.model.check import ServiceHealth
+from mesh.model.last_resort import rank_of, shows_silence
 
 SOLE_ROLES: Final = frozenset(("primary", "master", "leader", "standby-leader", "active", "writer"))
 FOLLOWER_ROLES: Final = frozenset(("replica", "standby", "secondary", "follower", "slave", "reader"))
@@ -29,6 +29,11 @@ def is_sole_role(tag: str) -> bool:
     return _word(tag) in SOLE_ROLES
 
 
+def is_elected_role(tag: str) -> bool:
+    """Return whether a tag is a sole role, and no word for a branch or a colour. Even an only instance can lose it."""
+    return is_sole_role(tag) and _word(tag) not in ("master", "active")
+
+
 def is_shared(holders: Iterable[ServiceHealth]) -> bool:
     """Return whether several of a tag's holders are healthy. A former primary can keep its tag, but not its health."""
     return sum(rank_of(row) == "healthy" for row in holders) > 1
@@ -37,9 +42,7 @@ def is_shared(holders: Iterable[ServiceHealth]) -> bool:
 def has_outdated_tags(row: ServiceHealth) -> bool:
     """Return whether an instance keeps its last tags because it has stopped or deregistered, or its agent is silent."""
     critical = (check for check in row.checks if check.status == "critical")
-    return any(
-        check.check_id == SERF_HEALTH_ID or cause_of(check) in ("stopping", "unregistered") for check in critical
-    )
+    return any(shows_silence(check) or cause_of(check) in ("stopping", "unregistered") for check in critical)
 
 
 def has_follower_role(tags: Iterable[str]) -> bool:

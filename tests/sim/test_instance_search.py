@@ -441,6 +441,20 @@ def listed_after(world, port=7001, *, registering=()):
     return {*world.agent.catalog()}
 
 
+@pytest.mark.parametrize(
+    ("tag", "is_held"), [("primary", False), ("role=leader", False), ("master", True), ("v1", True)]
+)
+def test_no_call_is_held_for_an_only_instance_that_may_register_as_a_replica(tag, is_held):
+    world = shop_world()
+    world.start("shop-1")
+    world.listen("shop-1")
+    world.tasks.append(world.agent.register_application(Service("shop", "own", port=7001, tags=(tag,))))
+    listed_after(world)
+    world.drain(world.running["shop-1"])
+    listed_after(world)
+    assert (world.agent.core.holds.of("shop-1") is not None) == is_held
+
+
 def test_a_runs_two_registrations_stay_listed_if_the_agent_restarts_between_them():
     world = shop_world()
     world.start("shop-1")

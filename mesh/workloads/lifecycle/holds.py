@@ -18,6 +18,7 @@ from mesh.model.internal_errors import Isolation
 from mesh.model.last_resort import EXCUSED_CAUSES
 from mesh.model.port_lists import format_handshakes
 from mesh.model.remotes import SIDECAR_SUFFIX
+from mesh.model.tag_roles import is_elected_role
 from mesh.proxy.hold_report import HoldReport
 from mesh.proxy.sidecar_config import HoldConfig, SidecarConfig
 from mesh.proxyconfig.unavailable import delayed_ports, stopping_services
@@ -68,11 +69,16 @@ class Holds:
         may_hold = spec.meta.get(HOLD_KEY) != "false" and (settings.hold_requests_ms or settings.hold_connections_ms)
         if instance.hold:
             instance.hold.restart.receive_signal(now)
-        elif is_serving and may_hold and not self._host.may_lose_role(workload_id):
+        elif is_serving and may_hold and not self._may_return_as_replica(instance):
             text = f"holding new calls to {spec.service}, because its last instance {workload_id} is stopping"
             self._emit(Log(text=text))
             self._instances.begin_hold(instance, process, settings, now)
         self.publish(workload_id, now)
+
+    def _may_return_as_replica(self, instance: Instance) -> bool:
+        """Patroni starts even an only instance as a replica, and registers that before it promotes it."""
+        registered = instance.link.description.tags if instance.link.description else ()
+        return any(map(is_elected_role, registered)) or self._host.may_lose_role(instance.workload_id)
 
     def expect_successor(self, workload_id: str, now: float) -> bool:
         """Extend the wait for a stopped workload's successor. Return False if no call waits for one."""

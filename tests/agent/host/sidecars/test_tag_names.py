@@ -180,7 +180,13 @@ def test_only_an_instance_with_the_same_role_is_an_alternative(own, other, can_m
 
 
 @pytest.mark.parametrize(
-    ("check_id", "cause", "may_lose"), [("serfHealth", None, True), ("role", "", True), ("health", "stopping", False)]
+    ("check_id", "cause", "may_lose"),
+    [
+        ("serfHealth", None, True),
+        ("_unconfirmed_role:pg", None, True),
+        ("role", "", True),
+        ("health", "stopping", False),
+    ],
 )
 def test_a_former_primary_with_an_outdated_tag_may_take_the_role_back(check_id, cause, may_lose):
     own, other = pg(1, "primary"), pg(2, "primary")
