@@ -170,6 +170,7 @@ class RoleConfig(msgspec.Struct, frozen=True, kw_only=True):
     requests_s: float
     connections_s: float
     followers: tuple[str, ...] = ()  # those of `others` with a tag such as `replica`
+    outdated: tuple[str, ...] = ()  # those of `holders` that cannot give the tag up, as when their agent has failed
 
 
 class TargetConfig(msgspec.Struct, frozen=True):

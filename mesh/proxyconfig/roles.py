@@ -49,10 +49,18 @@ def role_of(
         holders=tuple(own),
         others=tuple(others),
         followers=tuple(sorted({*followers} & {*others})),
+        outdated=tuple(_ids([row for row in holders if has_outdated_tags(row)], group)),
         is_known=is_known,
         requests_s=requests_ms / 1000,
         connections_s=connections_ms / 1000,
     )
+
+
+def as_successors(group: Instances, rows: Sequence[ServiceHealth], role: RoleConfig) -> list[ServiceHealth]:
+    """Return a local group's instances that may have taken over its role, with the tags that they would then have."""
+    tags = _named_tags(group.filter)
+    others = (row for row in rows if endpoint_id(row) in role.others)
+    return [replace(row, service=replace(row.service, tags=_retagged(row, tags, tags))) for row in others]
 
 
 def _named_tags(expression: str) -> list[str]:
@@ -71,19 +79,16 @@ def _ids(rows: Sequence[ServiceHealth], group: Instances) -> list[str]:
     return [remote_label(endpoint_id(row), group.origin) for row in rows]
 
 
-def without_stopped_holders(
-    endpoints: Sequence[EndpointConfig], role: RoleConfig | None, group: Instances, holders: Sequence[ServiceHealth]
-) -> tuple[EndpointConfig, ...]:
+def without_stopped_holders(endpoints: Sequence[EndpointConfig], role: RoleConfig | None) -> tuple[EndpointConfig, ...]:
     """Make no last resort of a unit that stops or has deregistered, if another instance can take over its role.
 
     Such a unit keeps its last tags, but it may return as a replica.
     """
     if role is None or not role.is_known or len(role.holders) + len(role.others) < 2:
         return tuple(endpoints)
-    stopped = _ids([row for row in holders if has_outdated_tags(row)], group)
     return tuple(
         replace(endpoint, rank="unready")
-        if endpoint.id.partition(VIA)[0] in stopped and endpoint.rank in ("starting", "stopping")
+        if endpoint.id.partition(VIA)[0] in role.outdated and endpoint.rank in ("starting", "stopping")
         else endpoint
         for endpoint in endpoints
     )

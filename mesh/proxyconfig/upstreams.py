@@ -50,7 +50,7 @@ from mesh.proxyconfig.off_mesh import OffMesh, for_caller, port_of
 from mesh.proxyconfig.own_host import OwnHost
 from mesh.proxyconfig.port_routes import ChainPorts, PortRoutes, PortTarget
 from mesh.proxyconfig.remote_endpoints import RemoteGroup, Remotes
-from mesh.proxyconfig.roles import role_of, without_stopped_holders
+from mesh.proxyconfig.roles import as_successors, role_of, without_stopped_holders
 from mesh.proxyconfig.server_names import service_server_name
 from mesh.proxyconfig.service_routing import with_service_routing
 from mesh.proxyconfig.standbys import as_outdated, declares_tcp, with_condition, without_condition
@@ -407,6 +407,8 @@ class UpstreamRender:
         is_outdated = here.cut_off_node is not None and not balancing.panic_threshold
         if here.cut_off_node is not None and is_outdated:
             has_others = has_healthy(distribution, here.locality, endpoints)
+            if role is not None and role.is_known and groups[0] is None:
+                endpoints += self._successors(target, port, role, protocol, {one.id for one in endpoints})
             endpoints = tuple(as_outdated(endpoints, here.cut_off_node, has_others=has_others))
         has_own_budget = policy.retry_budget or policy.limits.retries_max or here.unlimited_retries
         return TargetConfig(
@@ -465,11 +467,8 @@ class UpstreamRender:
         first = target.instances[0]
         rows = self._known.instances.get(first.label, ())
         role = role_of(first, selected[0], rows, self._here.datacenter, self._here.hold_ms)
-        endpoints = without_stopped_holders(endpoints, role, first, selected[0])
-        if may_carry_http(protocol):  # a sidecar that relays requests would not see their condition
-            is_tcp = not may_carry_http(self.ports.protocol(port))
-            relaying = {endpoint_id(row) for rows in selected for row in rows if declares_tcp(row)}
-            endpoints = tuple(without_condition(one) if is_tcp or one.id in relaying else one for one in endpoints)
+        endpoints = without_stopped_holders(endpoints, role)
+        endpoints = self._for_protocol(endpoints, selected, port, protocol)
         if not is_served(endpoints):
             local = {endpoint_id(row): row for rows in selected for row in rows}
             closed = {key for key, row in local.items() if _is_closed(row, port)}
@@ -478,6 +477,34 @@ class UpstreamRender:
             endpoints = tuple(_with_hold(endpoint, followed.get(endpoint.id), port) for endpoint in endpoints)
             endpoints = with_last_resorts(endpoints, is_served, closed)
         return endpoints, role
+
+    def _for_protocol(
+        self,
+        endpoints: tuple[EndpointConfig, ...],
+        selected: Sequence[Sequence[ServiceHealth]],
+        port: Port,
+        protocol: str,
+    ) -> tuple[EndpointConfig, ...]:
+        """Remove the condition of requests to a sidecar that relays them, because it would not see that."""
+        if not may_carry_http(protocol):
+            return endpoints
+        is_tcp = not may_carry_http(self.ports.protocol(port))
+        relaying = {endpoint_id(row) for rows in selected for row in rows if declares_tcp(row)}
+        return tuple(without_condition(one) if is_tcp or one.id in relaying else one for one in endpoints)
+
+    def _successors(
+        self, target: ChainTarget, port: Port, role: RoleConfig, protocol: str, listed: set[str]
+    ) -> tuple[EndpointConfig, ...]:
+        """Return standbys for the instances on other hosts that may have got a role while this host was cut off."""
+        first = target.instances[0]
+        known = self._known.instances.get(first.label, ())
+        rows = [row for row in as_successors(first, known, role) if row.node.node != self._here.cut_off_node]
+        endpoints, _warnings = self._endpoints_of(replace(target, instances=(first,)), port, [None], [rows])
+        return tuple(
+            replace(endpoint, rank="doubtful", is_guess=True)
+            for endpoint in self._for_protocol(endpoints, [rows], port, protocol)
+            if endpoint.condition and endpoint.rank != "withdrawn" and endpoint.id not in listed
+        )
 
     def _endpoints_of(
         self,

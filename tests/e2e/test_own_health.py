@@ -181,6 +181,37 @@ def test_a_caller_without_its_agent_does_not_reach_the_former_holder_of_a_tag(st
     caller.wait_for(instance.name)
 
 
+def with_roles(stack, folder):
+    """Return a server, a caller by the tag, the primary and its replica. Their checks always pass."""
+    server, *hosts, client = start_cluster(stack, folder, clients=3)
+    caller, instances = Caller(client), [Instance(host, stack, is_primary=True) for host in hosts]
+    caller.select_by_tag()
+    for instance, tag in zip(instances, ("primary", "replica"), strict=True):
+        instance.register(Tags=[tag])
+        instance.agent.wait_for_proxies()
+    caller.wait_for(instances[0].name)
+    return server, caller, *instances
+
+
+def test_calls_follow_a_tag_that_moves_without_a_server(stack, tmp_path):
+    server, caller, old, new = with_roles(stack, tmp_path)
+    server.kill()
+    old.register(Tags=["replica"])
+    new.register(Tags=["primary"])
+    caller.wait_for(new.name)
+
+
+def test_a_connection_leaves_a_primary_whose_agent_has_failed_once_another_has_the_tag(stack, tmp_path):
+    _server, caller, old, new = with_roles(stack, tmp_path)
+    session = stack.enter_context(socket.create_connection((caller.agent.address, PORTS["tcp"] + UPSTREAM_OFFSET), 60))
+    assert session.recv(100).decode() == old.name
+    old.agent.kill()
+    new.register(Tags=["primary"])
+    with pytest.raises(ConnectionResetError):
+        session.recv(100)
+    caller.wait_for(new.name)
+
+
 @pytest.mark.parametrize("replaces_workers", [False, True], ids=["restart", "upgrade"])
 def test_a_restart_of_the_only_server_fails_no_call_to_its_sole_instance(
     stack, tmp_path, monkeypatch, replaces_workers

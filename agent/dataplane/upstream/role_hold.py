@@ -20,7 +20,7 @@ class RoleHold:
 
     def update(self, config: RoleConfig, target: TargetConfig) -> None:
         role, was_vacant = self._role, self._role.is_vacant
-        role.update(config, is_served=any(endpoint.healthy for endpoint in target.endpoints))
+        role.update(config, self.hold.reactor.now, is_served=any(endpoint.healthy for endpoint in target.endpoints))
         if role.is_vacant != was_vacant:
             self.hold.requests.open(config.requests_s if role.is_vacant else 0.0)
             self.hold.connections.open(config.connections_s if role.is_vacant else 0.0)

@@ -66,7 +66,7 @@ def upstreams_without_instances(config: SidecarConfig) -> frozenset[str]:
     meshed = [listener for listener in config.outbound if not listener.target.plain and not listener.on_demand]
     # Remote services and missing prepared queries have warnings of their own.
     meshed = [one for one in meshed if one.target.service and one.target.datacenter in ("", config.datacenter)]
-    served = (one for one in meshed if any(target.endpoints for target in (one.target, *one.targets)))
+    served = (one for one in meshed if any(target.endpoints or target.role for target in (one.target, *one.targets)))
     return frozenset(one.target.service for one in meshed).difference(one.target.service for one in served)
 
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from mesh.proxy.role import RETRY_S, Role
+from mesh.proxy.role import OVERLAP_S, RETRY_S, Role
 from mesh.proxy.sidecar_config import RoleConfig
 from mesh.proxy_settings import HOLD_S_MAX
 
@@ -15,7 +15,7 @@ def after(*steps, is_known=False, role=None):
         config = RoleConfig(
             holders=tuple(holders.lower()), others=tuple(others), is_known=is_known, requests_s=30, connections_s=10
         )
-        role.update(config, is_served=any(map(str.islower, holders)))
+        role.update(config, 0, is_served=any(map(str.islower, holders)))
     return role
 
 
@@ -58,8 +58,30 @@ def test_a_known_word_closes_no_connection_when_one_of_its_holders_is_drained():
 def test_connections_close_if_a_master_becomes_a_replica_after_its_successors_promotion():
     role = after("ab/", role=after("a/b", is_known=True))
     demoted = RoleConfig(holders=("b",), others=("a",), followers=("a",), is_known=True, requests_s=0, connections_s=0)
-    role.update(demoted, is_served=True)
+    role.update(demoted, 0, is_served=True)
     assert role.former_holders == {"a"}
+
+
+@pytest.mark.parametrize(
+    ("steps", "closed"),
+    [
+        ({0: "a", 10: "A"}, ""),
+        ({0: "a", 10: "A", 9000: "Ab"}, "a"),
+        ({0: "a", 9000: "ab", 9010: "Ab"}, "a"),  # the promotion precedes gossip's verdict
+        ({0: "a", 10: "A", 20: "Ab", 30: "AB", 40: "ABc"}, "ab"),
+        ({0: "a", 10: "ab", 11 + OVERLAP_S: "Ab"}, ""),
+        ({0: "ab", 10: "Ab"}, ""),
+    ],
+)
+def test_connections_leave_a_holder_whose_agent_has_failed_unless_it_shared_the_tag(steps, closed):
+    role = Role()
+    for now, holders in steps.items():  # a capital is a holder whose agent has failed
+        outdated = tuple(holder.lower() for holder in holders if holder.isupper())
+        fields = {"is_known": len(holders) - len(outdated) < 2, "requests_s": 0, "connections_s": 0}
+        role.update(
+            RoleConfig(holders=tuple(holders.lower()), others=(), outdated=outdated, **fields), now, is_served=True
+        )
+    assert role.former_holders == set(closed)
 
 
 def test_connections_retry_a_closed_port_within_one_limit_for_all():
