@@ -33,6 +33,7 @@ from tests.support.sidecars.manifest_mesh import CLOSE, Application, manifest_me
 pytestmark = pytest.mark.slow
 
 HTTP = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
+GIVES_UP = {"Kind": "service-resolver", "Name": "api", "RequestTimeout": "15s"}
 AUDIT = {"Kind": "service-defaults", "Name": "api", "Meta": {"mesh-intentions": "audit"}}
 
 
@@ -148,7 +149,9 @@ async def test_a_request_that_the_provider_stops_is_logged_without_its_jwt(autoj
     log = {"accessLogFile": str(tmp_path / "log"), "accessLogFormat": "%REQ(:PATH)%"}
     quiet = manifest("Telemetry", {"selector": {"matchLabels": {"app": "web"}}, "accessLogging": [{"disabled": True}]})
     others = set(threading.enumerate())
-    async with running(HTTP, providers(timeout="60s", pathPrefix="/check") | log, custom(), jwts, quiet) as mesh:
+    async with running(
+        HTTP, providers(timeout="60s", pathPrefix="/check") | log, custom(), jwts, quiet, GIVES_UP
+    ) as mesh:
         mesh.apps["authz"].status = 401
         assert (await mesh.request("/denied?a=b&jwt=secret")).status == 401
         mesh.apps["authz"].delay_s = 30
@@ -244,7 +247,7 @@ async def test_a_slow_provider_denies_by_default(autojump_clock):
 
 
 async def test_a_request_whose_caller_has_left_is_not_forwarded(autojump_clock):
-    async with running(HTTP, providers(timeout="60s"), custom()) as mesh:
+    async with running(HTTP, providers(timeout="60s"), custom(), GIVES_UP) as mesh:
         mesh.apps["authz"].delay_s = 30
         assert (await mesh.request()).status == 504
         await trio.sleep(60)

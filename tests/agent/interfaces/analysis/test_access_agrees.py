@@ -155,6 +155,10 @@ async def test_explain_reports_that_a_call_to_a_neighbour_is_not_balanced(autoju
         assert await has_note()
         subsets = {"v1": {"Filter": "Service.Meta.version == v1"}}
         await mesh.apply({"Kind": "service-resolver", "Name": "store", "DefaultSubset": "v1", "Subsets": subsets})
+        assert await has_note()
+        await mesh.apply(
+            {"Kind": "service-splitter", "Name": "store", "Splits": [{"Weight": 100, "ServiceSubset": "v1"}]}
+        )
         assert not await has_note()
 
 
