@@ -252,10 +252,10 @@ _BACKUPS = Check(group="cluster", name="backups")
 BACKUPS_OK = _BACKUPS.passed("backups-ok")
 BACKUPS_NOT_CHECKED = _BACKUPS.kind("backups-not-checked", "A server did not report its backups.", "unknown")
 BACKUP_FAILED = _BACKUPS.kind("backup-failed", "Scheduled backups fail on a server.", "warning", "failure")
-BACKUP_PENDING = _BACKUPS.kind("backup-pending", "The leader has not finished its first backup.", "warning")
+BACKUP_PENDING = _BACKUPS.kind("backup-pending", "The leader has not finished its first backup.", "ok")
 BACKUP_OVERDUE = _BACKUPS.kind("backup-overdue", "The latest backup is older than two intervals.", "failure")
 BACKUPS_UNSCHEDULED = _BACKUPS.kind(
-    "backups-unscheduled", "Some servers have no scheduled backups.", "warning", "failure"
+    "backups-unscheduled", "Some servers have no scheduled backups.", "ok", "warning", "failure"
 )
 
 _BACKUP_COPIES = Check(group="cluster", name="backup copies")

@@ -66,10 +66,15 @@ class OtherDatacenter(msgspec.Struct, frozen=True):
 
 
 class RecoveryKey(msgspec.Struct, frozen=True, kw_only=True):
-    """The key that encrypts scheduled backups. It `is_confirmed` once an operator has stored a copy."""
+    """The key that encrypts backups. It `is_confirmed` once an operator has stored a copy.
+
+    It `is_printed` if the command that created it has shown it. Earlier releases did not record that, and created a key
+    for `bootstrap_secure` without showing it.
+    """
 
     secret: str
     is_confirmed: bool = False
+    is_printed: bool = False
 
     def __repr__(self) -> str:  # omits the secret
         return f"RecoveryKey(is_confirmed={self.is_confirmed})"

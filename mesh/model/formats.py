@@ -51,6 +51,7 @@ ADDITIONS: Final[Mapping[str, Level]] = {
     "VirtualIp.tags": Level.ONE_SET_OF_DEFAULTS,
     "Check.cause": Level.ONE_SET_OF_DEFAULTS,
     "Check.is_repeatable": Level.ONE_SET_OF_DEFAULTS,
+    "RecoveryKey.is_printed": Level.ONE_SET_OF_DEFAULTS,
 }
 
 

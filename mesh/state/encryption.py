@@ -33,7 +33,8 @@ Read = Callable[[int], bytes]
 
 
 def new_recovery_key(random_bytes: Callable[[int], bytes]) -> RecoveryKey:
-    return RecoveryKey(secret=KEY_PREFIX + random_bytes(RANDOM_BYTES).hex())
+    """Return a key for a command that prints it. A key that nobody has must not encrypt anything."""
+    return RecoveryKey(secret=KEY_PREFIX + random_bytes(RANDOM_BYTES).hex(), is_printed=True)
 
 
 def is_recovery_key(text: str) -> bool:

@@ -11,8 +11,9 @@ SETTLE_S = 90  # the failures of a deployment leave the window of one minute
 _OF_MACHINE = """disk-low host-disk-low memory-low files-low host-files-low host-clock-unsynchronized gossip-timeouts
 sandbox-gap not-compiled"""
 
-OF_CHART = ("hint single-server: losses",)
-OF_MESH_INIT = (*OF_CHART, "hint backups-not-copied: backup copies", "warning recovery-key-unconfirmed: recovery key")
+_OF_ONE_SERVER = ("hint single-server: losses", "hint backups-not-copied: backup copies")
+OF_CHART = (*_OF_ONE_SERVER, "hint no-recovery-key: recovery key")
+OF_MESH_INIT = (*_OF_ONE_SERVER, "warning recovery-key-unconfirmed: recovery key")
 
 
 def _label(row: dict) -> str:

@@ -84,7 +84,7 @@ def test_clients_survive_a_restore_and_reject_a_former_server(tmp_path_factory):
         for one in (host, revoked):
             one.require(server.require("mesh join-token create -command"))
         start_services(server, host)
-        server.require("mesh tls revoke host2 && mesh snapshot save backup.snap && scp backup.snap new:")
+        server.require("mesh tls revoke host2 && mesh snapshot save -unencrypted backup.snap && scp backup.snap new:")
         server.require("for n in 1 2 3; do mesh tls revoke gone$n; done")  # the client's indexes pass the backup's
         host.require("scp /var/lib/mesh/serf/local.keyring new:")
         agent, restore = host.require(AGENT), "mesh init -restore backup.snap -keyring"
@@ -168,6 +168,8 @@ def test_a_restore_names_the_commands_for_a_gossip_key_that_is_newer_than_the_ba
         key, _, as_client = re.findall(r"(?m)^  (mesh.*)", server.require("mesh init"))
         host.require(as_client)
         server.require("mesh snapshot save backup.snap && scp backup.snap new:")
+        starts = server.require("head -qn1 backup.snap /var/lib/mesh/backups/*.snap | uniq -c").split(maxsplit=1)
+        assert starts[1].strip() == "mesh encrypted backup 1"  # also the first backup of all
         first_key = "jq -r '.[0]' /var/lib/mesh/serf/local.keyring"
         server.require(f"old=$({first_key}) && key=$(mesh keygen)")
         server.require("mesh keyring -install=$key && mesh keyring -use=$key && mesh keyring -remove=$old")
@@ -211,7 +213,7 @@ def test_a_client_keeps_its_services_after_a_restore_with_new_keys(tmp_path_fact
         server, host, new = shells.values()
         host.require(server.require("mesh init").splitlines()[-1])
         start_services(server, host)
-        server.require("mesh snapshot save backup.snap && scp backup.snap new:")
+        server.require("mesh snapshot save -unencrypted backup.snap && scp backup.snap new:")
         new.require("mesh init -restore backup.snap -new-keys")  # beside the running cluster, as a test would
         assert "host1" not in new.require("mesh members")
 

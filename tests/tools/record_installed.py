@@ -567,7 +567,8 @@ def call_api_as(name: str, server: Shell) -> str:
 
 def _save_backups(server: Shell, target: Path) -> None:
     server.require(f"mesh snapshot key >{SAVED}/recovery.key && mesh snapshot key -confirm")
-    server.require(f"mesh snapshot save {target}/installed.snap")
+    flag = "-unencrypted" if "-unencrypted" in server.require("mesh snapshot save -h") else ""  # PREVIOUS lacks it
+    server.require(f"mesh snapshot save {flag} {target}/installed.snap")
     server.require("rm /var/lib/mesh/backups/*.snap")  # makes the next scheduled backup due
     expect(server, f"cp /var/lib/mesh/backups/*.snap {target}/installed.encrypted")
 

@@ -24,6 +24,10 @@ if TYPE_CHECKING:
     from agent.server.backups.snapshot_archive import ArchiveMeta
 
 _FILENAME_PARTS = {"version": "Version", "dc": "Datacenter", "node": "NodeName"}  # in the agent's Config
+_NOT_ENCRYPTED = (
+    "Note: the file has tokens and private keys in clear text. Encryption needs upgraded servers, and a recovery key "
+    "from `mesh snapshot key -create`."
+)
 
 
 @click.group(cls=GoGroup)
@@ -45,26 +49,41 @@ def _fail(message: str) -> NoReturn:
     metavar="version,dc,node,status",
     help="Append these values to the file name, before the extension. `status` is leader or follower.",
 )
+@click.option("-unencrypted", is_flag=True, help="Do not encrypt the file, although there is a recovery key.")
 @api_flags
-def save(*, file: Path, facts: str, **_: object) -> None:
-    """Save the cluster's state to FILE, unencrypted. Only you can read the file, as it contains the CA's key."""
-    from agent.server.backups.snapshot_archive import read_archive
+def save(*, file: Path, facts: str, unencrypted: bool = False, **_: object) -> None:
+    """Save the cluster's state to FILE, encrypted with the recovery key if the cluster has one.
+
+    Only you can read the file, as it contains tokens and the CA's key. Without ACLs, run the command on a server.
+    """
+    from agent.server.backups.snapshot_archive import is_encrypted, read_archive
     from agent.system.files import replace_file
+    from mesh.state.encryption import decrypt
 
     api = connect()
     if facts:
         file = file.with_stem("-".join((file.stem, *_filename_parts(api, facts.split(",")))))
-    data = api.call("GET", "/v1/snapshot").content
+    response = api.call("GET", "/v1/snapshot", None if unencrypted else {"encrypt": ""})
+    data = response.content
+    needs_key = is_encrypted(BytesIO(data))
+    secret = _key_of_server() if needs_key else ""
+    is_readable = bool(secret) or not needs_key
     try:
-        meta, state = read_archive(BytesIO(data), None)
-        state.close()
+        if is_readable:
+            archive = b"".join(decrypt(BytesIO(data).read, secret)) if needs_key else data
+            read_archive(BytesIO(archive), None)[1].close()
         replace_file(file, data)
     except ProtocolError as error:
         _fail(f"the downloaded snapshot is incomplete or corrupt: {error}; try again")
     except OSError as error:
         _fail(f"cannot write {file}: {error.strerror}")
-    else:
-        click.echo(f"Saved and verified snapshot to index {meta.index}")
+    outcome = "Saved and verified" if is_readable else "Saved"
+    click.echo(f"{outcome} snapshot to index {response.headers['X-Consul-Index']}")
+    if needs_key:
+        advice = "" if is_readable else " To verify the file, run `mesh snapshot verify` with that key."
+        click.echo(f"The file opens only with the recovery key, which `mesh snapshot key` prints.{advice}", err=True)
+    elif not unencrypted:
+        click.echo(_NOT_ENCRYPTED, err=True)
 
 
 def _filename_parts(api: Api, wanted: Collection[str]) -> Iterator[str]:
@@ -94,7 +113,7 @@ def _filename_parts(api: Api, wanted: Collection[str]) -> Iterator[str]:
 @click.option("-rotate", is_flag=True, help="Replace the key. Earlier backups still need the old one.")
 @api_flags
 def key(*, create: bool, confirm: bool, rotate: bool, **_: object) -> None:
-    """Print the recovery key, which encrypts scheduled backups. Run it on a server."""
+    """Print the recovery key, which encrypts backups and saved snapshots. Run it on a server."""
     if create + confirm + rotate > 1:
         raise click.UsageError("specify at most one of -create, -confirm and -rotate")
     api = connect()

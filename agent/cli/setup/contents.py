@@ -16,6 +16,8 @@ Settings = dict[str, Any]
 AGENT_FILE: Final = CONFIG_DIR / "agent.json"
 FIRST_START_FILE: Final = CONFIG_DIR / "first-start.json"  # settings for one start only, with a secret
 NEW_CA: Final = {"ca_config": {"outage_tolerance": "336h"}}  # 14 days
+# For the first start, so that no backup is older than the recovery key.
+NO_BACKUPS: Final = {"snapshot_agent": {"local_storage": {"path": ""}}}
 _GATEWAY_API: Final = "gateway.networking.k8s.io/v1"
 _CERT_MANAGER: Final = "cert-manager.io/v1"
 
@@ -42,7 +44,6 @@ def new_cluster_settings(gossip_key: str) -> Settings:
         "encrypt": gossip_key,
         "acl": {"enabled": True, "default_policy": "deny"},
         "default_intention_policy": "deny",
-        "snapshot_agent": {"local_storage": {"path": str(DATA_DIR / "backups")}},
     }
 
 
@@ -53,6 +54,7 @@ def bootstrap_settings(management_token: str) -> Settings:
         "bootstrap_secure": True,
         "acl": {"tokens": {"initial_management": management_token}},
         "connect": {**NEW_CA},
+        **NO_BACKUPS,
     }
 
 

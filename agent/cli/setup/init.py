@@ -117,6 +117,7 @@ def _create_cluster(changes: Changes, node: str, address: str, datacenter: str, 
     local_agent.store_credential(changes, management_token)
     local_agent.start_new(changes)
     changes.make("Create the CAs and the management token", partial(_wait_until_secure, api))
+    changes.make("Create the recovery key", partial(local_agent.create_recovery_key, api))
     changes.remove(contents.FIRST_START_FILE)
     local_agent.restart(changes)
     commands = changes.make("Create join tokens", partial(invite, api, shares=shares))

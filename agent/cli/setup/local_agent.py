@@ -93,6 +93,11 @@ def wait_for(what: str, condition: Callable[[], T | None], timeout_s: float = WA
     raise Refused(f"waited {timeout_s:g} s in vain for {what}{reason}")
 
 
+def create_recovery_key(api: Api) -> None:
+    """Create the key that encrypts backups. The command must print it before it ends."""
+    wait_for("the recovery key", lambda: api.attempt("PUT", "/v1/operator/backups/key").is_success)
+
+
 def wait_for_host_token() -> Api:
     """Wait until the agent has stored a token for root that the servers know. Return a client that sends it."""
     api = connect_new("")

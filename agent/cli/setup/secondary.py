@@ -68,7 +68,7 @@ def create_secondary(changes: Changes, text: str, *, node: str, address: str, da
     primary, gossip_key = _Primary(text, datacenter, ""), b64encode(secrets.token_bytes(32)).decode()
     settings = contents.agent_settings(node, address, datacenter, is_server=True)
     settings |= contents.new_cluster_settings(gossip_key) | {"primary_datacenter": primary.name}
-    first = {"bootstrap": True, "bootstrap_secure": True, "connect": contents.NEW_CA}
+    first = {"bootstrap": True, "bootstrap_secure": True, "connect": contents.NEW_CA, **contents.NO_BACKUPS}
     host_checks.require_compatible(settings | first, node, datacenter)
 
     local_agent.write_settings(changes, contents.FIRST_START_FILE, first)
@@ -76,6 +76,7 @@ def create_secondary(changes: Changes, text: str, *, node: str, address: str, da
     local_agent.start_new(changes)
     api = changes.make("Create the CAs", _connect_when_certified)
     if api is not None:
+        changes.make("Create the recovery key", partial(local_agent.create_recovery_key, api))
         _follow(changes, api, _exchange_secrets(changes, api, primary, settings))
         changes.make(f"Replicate from {primary.name}", partial(_wait_for_replication, api))
     changes.remove(contents.FIRST_START_FILE)

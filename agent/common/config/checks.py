@@ -115,7 +115,7 @@ def _check_backups(given: RawSettings, config: AgentConfig) -> None:
         if key.startswith("snapshot_agent.") and not config.server:
             raise given.error(key, "is allowed only on servers; remove it on client agents")
         if key.startswith(("snapshot_agent.snapshot.", "snapshot_agent.copy.")) and not config.backups.path:
-            raise given.error(key, f"needs {path_key}, the directory for the backups")
+            raise given.error(key, f"needs a directory for the backups; set {path_key}")
     if config.backups.path and not Path(config.backups.path).is_absolute():
         raise given.error(path_key, f"{config.backups.path!r} is not an absolute path")
     command = config.backups.copy_command

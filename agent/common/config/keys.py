@@ -621,11 +621,17 @@ KEYS: dict[str, Key] = {
     "snapshot_agent.copy.timeout": Key("duration", "Time limit of that command.", "backups.copy_timeout_s", 1),
     "snapshot_agent.local_storage.path": Key(
         "text",
-        "Directory for a server's [scheduled backups](../how-to/backup-and-restore.md#scheduled-backups).",
+        "Directory for a server's [scheduled backups](../how-to/backup-and-restore.md#scheduled-backups). The default "
+        'is `backups` in `data_dir`, and `""` turns them off.',
         "backups.path",
     ),
     "snapshot_agent.snapshot.interval": Key("duration", "Time between scheduled backups.", "backups.interval_s", 1),
-    "snapshot_agent.snapshot.retain": Key("integer", "Number of backups to keep; 0 keeps all.", "backups.retain"),
+    "snapshot_agent.snapshot.retain": Key(
+        "integer",
+        "Number of backups to keep; 0 keeps all. If neither this nor the path is set, backups take at most a tenth of "
+        "the available space.",
+        "backups.retain",
+    ),
     "start_join": Key("texts", "Agents to join at start; failing to join is fatal.", "start_join"),
     "start_join_wan": Key(
         "texts", "Servers in other datacenters to join at start; failing to join is fatal.", "start_join_wan"

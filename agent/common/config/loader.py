@@ -379,6 +379,13 @@ def _with_dependent_settings(given: RawSettings, config: AgentConfig) -> AgentCo
     """
     changes: dict[str, object] = {"acl": acl_settings(given, config.acl)}
     changes["audit_files"] = audit_files(given, config.data_dir)
+    if config.server and config.data_dir and "snapshot_agent.local_storage.path" not in given.values:
+        changes["backups"] = msgspec.structs.replace(
+            config.backups,
+            path=str(Path(config.data_dir, "backups").absolute()),
+            is_default_path=True,
+            fits_free_space="snapshot_agent.snapshot.retain" not in given.values,
+        )
     if config.server and "leave_on_terminate" not in given.values:
         changes["leave_on_terminate"] = False
     if config.server and "skip_leave_on_interrupt" not in given.values:

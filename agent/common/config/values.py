@@ -116,6 +116,8 @@ class BackupSchedule(msgspec.Struct, frozen=True, kw_only=True):
     """Settings of scheduled backups, which are off if `path` is empty. A `retain` of 0 keeps all backups."""
 
     path: str = ""
+    is_default_path: bool = False
+    fits_free_space: bool = False  # keep fewer than `retain` backups if they take too much of the disk
     interval_s: float = 3600.0
     retain: int = 30
     copy_command: tuple[str, ...] = ()

@@ -634,7 +634,8 @@ class ArchivePart(msgspec.Struct, frozen=True):
 class ArchiveCall(LeaderCall[ArchivePart], frozen=True, tag="archive"):
     """A request for the part of the snapshot archive `archive_id` that starts at byte `offset`.
 
-    If `archive_id` is empty, the leader (or any server, if `stale` is true) takes a new snapshot first.
+    If `archive_id` is empty, the leader (or any server, if `stale` is true) takes a new snapshot first. With
+    `encrypts`, it encrypts the archive if an operator has a recovery key. A server of `PREVIOUS` ignores that.
     """
 
     repeatable: ClassVar[bool] = False
@@ -643,6 +644,7 @@ class ArchiveCall(LeaderCall[ArchivePart], frozen=True, tag="archive"):
     archive_id: str = ""
     offset: int = 0
     stale: bool = False
+    encrypts: bool = False
 
     @property
     def suits_any_server(self) -> bool:

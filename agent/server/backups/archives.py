@@ -39,12 +39,13 @@ class Archives:
         datacenter: str,
         folder: str | None,
         hold_s: float,
+        recovery_key: Callable[[], str],
     ) -> None:
         """Start with no open archives.
 
         `capture` is the state machine's snapshot function (`Fsm.snapshot`). Archives are stored as unnamed temporary
         files in `folder`. `hold_s` is how many seconds the server waits for a quorum to confirm that it is the leader
-        before it takes a snapshot.
+        before it takes a snapshot. `recovery_key` returns the key that encrypts an archive on request, or "".
         """
         self._raft = raft
         self._capture = capture
@@ -52,6 +53,7 @@ class Archives:
         self._datacenter = datacenter
         self._folder = folder
         self._hold_s = hold_s
+        self._recovery_key = recovery_key
         self._open: dict[str, _Archive] = {}
         self._being_made = 0
 
@@ -72,10 +74,10 @@ class Archives:
                 "this server has not applied its Raft log since it started, so a stale snapshot would lack data; "
                 "wait for a leader, use another server, or stop this one and copy its data directory"
             )
-        return await self.take()
+        return await self.take(self._recovery_key() if call.encrypts else "")
 
-    async def take(self) -> ArchivePart:
-        """Take a snapshot of this server's state, store it as an archive, and return the archive's first part.
+    async def take(self, key: str) -> ArchivePart:
+        """Store this server's state as an archive, encrypted if there is a `key`, and return the archive's first part.
 
         Raises LimitExceeded if four archives are already being created or downloaded.
         """
@@ -85,7 +87,7 @@ class Archives:
         meta, capture = self._capture_now()
         self._being_made += 1
         try:
-            file = await trio.to_thread.run_sync(lambda: write_archive(meta, capture(), self._folder))
+            file = await trio.to_thread.run_sync(lambda: write_archive(meta, capture(), self._folder, key))
         finally:
             self._being_made -= 1
         archive_id = f"{meta.id}-{self._runtime.new_uuid()}"

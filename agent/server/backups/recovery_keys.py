@@ -41,7 +41,7 @@ def _changed(action: str, state: AgentTls) -> AgentTls:
     if action == "confirm":
         return replace(state, recovery_key=replace(_key_of(state), is_confirmed=True))
     if action == "create" and state.recovery_key is not None:
-        return state
+        return replace(state, recovery_key=replace(state.recovery_key, is_printed=True))
     return replace(state, recovery_key=new_recovery_key(secrets.token_bytes))
 
 

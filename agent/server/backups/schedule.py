@@ -52,7 +52,7 @@ class ScheduledBackups:
     ) -> None:
         """Create the task.
 
-        `series` returns the start of this cluster's file names, or "" until the cluster has an ID. `capture` confirms
+        `series` returns the start of this cluster's file names, or "" until the cluster has its CAs. `capture` confirms
         leadership and takes a snapshot. A change of the value of `trust` makes a backup due. `on_newest` receives the
         newest backup in the directory, repeatedly.
         """
@@ -129,6 +129,10 @@ class ScheduledBackups:
         self._metrics.sample("mesh.backup.save", 1000 * took_s)
         _LOG.info("saved a backup of index %d to %s", meta.index, backup.path)
         await self._on_disk(lambda: self._folder.prune(series, retain, latest=backup))
+        if self._schedule.fits_free_space and (
+            deleted := await self._on_disk(lambda: self._folder.fit_free_space(series, latest=backup))
+        ):
+            _LOG.info("deleted %d older backups to leave space; snapshot_agent.snapshot.retain keeps more", deleted)
         self._saved_trust, self._early_from = trust, started + PAUSE_FACTOR * took_s
         self.status = replace(self.status, error="")
 

@@ -17,6 +17,7 @@ from agent.server.backups.schedule import ScheduledBackups
 from agent.server.raft.driver import RaftDriver
 from agent.server.raft.leadership import Leadership
 from agent.system.runtime import Runtime
+from mesh.model.agent_tls import RecoveryKey
 from mesh.state.store import Store
 
 
@@ -29,7 +30,7 @@ class Sealing(Protocol):
 
 
 class ServerBackups:
-    """A server's archives for download, and its scheduled backups if `snapshot_agent` configures them."""
+    """A server's archives for download, and its scheduled backups if it has a directory for them."""
 
     def __init__(
         self,
@@ -52,6 +53,7 @@ class ServerBackups:
             datacenter=config.datacenter,
             folder=config.data_dir or None,
             hold_s=config.performance.rpc_hold_timeout_s,
+            recovery_key=self._secret,
         )
         self._copies = BackupCopies(config.backups, config.data_dir, runtime.unix_time_s)
         self._scheduled: ScheduledBackups | None = None
@@ -65,30 +67,42 @@ class ServerBackups:
                 capture=self.archives.capture_as_leader,
                 unix_time_s=runtime.unix_time_s,
                 trust=sealing.trust,
-                recovery_key=lambda: key.secret if (key := store.agent_tls.recovery_key) else "",
+                recovery_key=self._secret,
                 on_newest=self._copies.offer,
             )
 
+    def _given_key(self) -> RecoveryKey | None:
+        """Return the recovery key if an operator was given it.
+
+        `mesh init` of earlier releases printed the key without recording that, but also set the backups' path.
+        """
+        key, backups = self._store.agent_tls.recovery_key, self._config.backups
+        has_own_path = bool(backups.path) and not backups.is_default_path
+        return key if key and (key.is_printed or key.is_confirmed or has_own_path) else None
+
+    def _secret(self) -> str:
+        return key.secret if (key := self._given_key()) else ""
+
     def _series(self) -> str:
         """Return the start of the file names. With its own ID, an empty cluster never prunes a lost one's backups."""
-        if self._config.bootstrap_secure and not self._store.agent_tls.roots:
-            return ""  # the recovery key is created with the agent CA
+        if not self._store.agent_tls.roots:
+            return ""  # a backup without the agent CA could not bring back the clients
         return self._store.cluster_id and f"{self._config.datacenter}-{self._store.cluster_id[:8]}"
 
     @property
     def status(self) -> BackupStatus | None:
-        """The status of scheduled backups, or None if they are not configured."""
+        """The status of scheduled backups, or None if they are off."""
         if self._scheduled is None:
             return None
         status = replace(
             self._scheduled.status, copy=self._copies.status if self._config.backups.copy_command else None
         )
-        if (key := self._store.agent_tls.recovery_key) is not None:
+        if (key := self._given_key()) is not None:
             return replace(status, key_state="confirmed" if key.is_confirmed else "unconfirmed")
         return replace(status, key_state="none")
 
     async def run(self) -> None:
-        """Take scheduled backups until cancelled. Return immediately if they are not configured."""
+        """Take scheduled backups until cancelled. Return immediately if they are off."""
         if self._scheduled is not None:
             async with trio.open_nursery() as nursery:
                 if self._config.backups.copy_command:

@@ -5,6 +5,7 @@ All functions block, so call them in a worker thread. An archive contains the CA
 
 import gzip
 import hashlib
+import secrets
 import tarfile
 import tempfile
 import zlib
@@ -16,7 +17,7 @@ import msgspec
 
 from mesh.errors import ProtocolError
 from mesh.state import snapshot
-from mesh.state.encryption import MAGIC
+from mesh.state.encryption import MAGIC, encrypt
 
 ARCHIVE_VERSION = 1
 PIECE_BYTES = 512 * 1024  # size of each log entry during a restore; a few milliseconds of disk time
@@ -41,22 +42,29 @@ class ArchiveMeta(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     size: int = 0
 
 
-def write_archive(meta: ArchiveMeta, chunks: Iterable[bytes], folder: str | None) -> IO[bytes]:
+def write_archive(meta: ArchiveMeta, chunks: Iterable[bytes], folder: str | None, key: str = "") -> IO[bytes]:
     """Write a snapshot archive to an unnamed temporary file in `folder`, and return the open file.
 
     `chunks` is the serialized state from `Fsm.snapshot`. The file position is at the end. The caller closes the file.
     """
     archive = tempfile.TemporaryFile(dir=folder)  # noqa: SIM115 — the caller closes it
     try:
-        write_archive_into(archive, meta, chunks, folder)
+        write_archive_into(archive, meta, chunks, folder, key)
     except BaseException:
         archive.close()
         raise
     return archive
 
 
-def write_archive_into(archive: IO[bytes], meta: ArchiveMeta, chunks: Iterable[bytes], folder: str | None) -> None:
-    """Write a snapshot archive to the open file `archive`. The uncompressed state is staged in `folder`."""
+def write_archive_into(
+    archive: IO[bytes], meta: ArchiveMeta, chunks: Iterable[bytes], folder: str | None, key: str = ""
+) -> None:
+    """Write a snapshot archive to an open file, encrypted if there is a `key`. The plaintext is staged in `folder`."""
+    if key:
+        with write_archive(meta, chunks, folder) as staged:
+            staged.seek(0)
+            archive.writelines(encrypt(staged.read, key, secrets.token_bytes))
+        return
     with tempfile.TemporaryFile(dir=folder) as state:
         digest = hashlib.sha256()
         for chunk in chunks:

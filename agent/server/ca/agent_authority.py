@@ -74,7 +74,6 @@ from mesh.model.agent_tls import (
 )
 from mesh.model.command import AclDelete, AgentKeySet, AgentTlsSet, Applied, Command, CommandResult, Deregister
 from mesh.names import fold, is_datacenter_name, is_node_name
-from mesh.state.encryption import new_recovery_key
 from mesh.state.store import Store
 from mesh.wire import encode
 
@@ -165,13 +164,12 @@ class AgentAuthority:
         self._renewal: _Renewal | None = None
 
     async def ensure(self, *, is_secure: bool = False) -> None:
-        """Create the agent CA's root if there is none. `is_secure` also requires certificates and encrypts backups."""
+        """Create the agent CA's root if there is none. `is_secure` also requires certificates."""
 
         def created(state: AgentTls) -> AgentTls:
             first = replace(state, host_tokens=is_secure)
             if is_secure:
-                key = state.recovery_key or new_recovery_key(secrets.token_bytes)
-                first = replace(first, required=True, servers_by_token=True, clients_by_token=True, recovery_key=key)
+                first = replace(first, required=True, servers_by_token=True, clients_by_token=True)
             return state if state.roots else replace(first, roots=(self._new_root(None),))
 
         if not self._store.agent_tls.roots:

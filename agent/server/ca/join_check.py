@@ -8,7 +8,7 @@ from typing import Final
 import trio
 
 from agent.cluster.gossip.driver import GossipDriver
-from agent.common.config.values import AgentConfig, Ports
+from agent.common.config.values import AgentConfig, BackupSchedule, Ports
 from agent.common.rpc.calls import JoinCheck, JoinCheckCall
 from agent.server.ca.agent_authority import AgentAuthority
 from mesh.errors import Refused
@@ -25,17 +25,28 @@ CHECKS_MAX: Final = 32  # concurrent; further ones wait
 
 def shared_settings(config: AgentConfig) -> dict[str, object]:
     """Return the configuration keys that a new server must share with this one, because either may lead."""
-    acl, backups = config.acl, config.backups
+    acl = config.acl
     default_policy = {} if acl.lacks_default_policy else {"default_policy": acl.default_policy}
-    schedule = {"interval": format_duration(backups.interval_s), "retain": backups.retain}
     settings = {
         "primary_datacenter": config.primary_datacenter,
         "acl": acl.enabled and {"enabled": True, **default_policy},
         "default_intention_policy": config.own_intention_policy,
-        "snapshot_agent": backups.path and {"local_storage": {"path": backups.path}, "snapshot": schedule},
+        "snapshot_agent": _backup_settings(config),
         "connect": config.virtual_network != VIRTUAL_NETWORK and {"virtual_ip_cidr_v4": config.virtual_network},
     }
     return {key: value for key, value in settings.items() if value} | host_settings(config)
+
+
+def _backup_settings(config: AgentConfig) -> dict[str, object]:
+    """Return the `snapshot_agent` section without its defaults, since another server may have another data_dir."""
+    backups = config.backups
+    if not backups.path:
+        return {"local_storage": {"path": ""}} if config.data_dir else {}
+    schedule: dict[str, object] = {} if backups.fits_free_space else {"retain": backups.retain}
+    if backups.interval_s != BackupSchedule().interval_s:
+        schedule["interval"] = format_duration(backups.interval_s)
+    storage = {} if backups.is_default_path else {"path": backups.path}
+    return {key: value for key, value in (("local_storage", storage), ("snapshot", schedule)) if value}
 
 
 def host_settings(config: AgentConfig) -> dict[str, object]:

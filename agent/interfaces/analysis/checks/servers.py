@@ -6,10 +6,11 @@ from typing import Final
 
 import msgspec
 
-from agent.cluster.gossip.servers import SERVER_ROLE
+from agent.cluster.gossip.servers import SERVER_ROLE, agent_level
 from agent.interfaces.analysis.checks.cluster import Health, Member, list_names
 from agent.interfaces.analysis.checks.expiry import format_span
 from agent.interfaces.analysis.checks.finding import Finding
+from mesh.agent_levels import PREVIOUS
 from mesh.findings import kinds
 from mesh.findings.declaration import Level
 from mesh.findings.objects import node_ref, node_refs
@@ -112,7 +113,7 @@ def check_recovery_key(servers: Sequence[ServerBackups]) -> Iterator[Finding]:
         yield Finding.of(kinds.NO_RECOVERY_KEY, text, "run `mesh snapshot key -create` on a server")
 
 
-def check_backups(servers: Sequence[ServerBackups], now: datetime) -> Iterator[Finding]:
+def check_backups(servers: Sequence[ServerBackups], now: datetime, members: Sequence[Member] = ()) -> Iterator[Finding]:
     """Check that scheduled backups succeed and would continue under another leader. Yield nothing if none are set."""
     scheduled = [one for one in servers if one.path]
     if not scheduled:
@@ -130,9 +131,8 @@ def check_backups(servers: Sequence[ServerBackups], now: datetime) -> Iterator[F
                 qualifier=server.node,
             )
         elif server.leader and not server.last_file:
-            yield Finding.of(
-                kinds.BACKUP_PENDING, f"{server.node} has not finished its first backup", fix, node_ref(server.node)
-            )
+            # This follows every election. A disk that hangs or is full causes an error instead.
+            yield Finding.of(kinds.BACKUP_PENDING, f"{server.node} has not finished its first backup")
         elif server.leader:
             age_s = max(0.0, (now - server.last_success).total_seconds())
             text = f"the latest is {server.path}/{server.last_file} on {server.node}, {age_s / 60:.0f} min old"
@@ -140,9 +140,15 @@ def check_backups(servers: Sequence[ServerBackups], now: datetime) -> Iterator[F
                 yield Finding.of(kinds.BACKUP_OVERDUE, f"overdue: {text}", fix, node_ref(server.node))
             else:
                 yield Finding.of(kinds.BACKUPS_OK, text)
-    if others := [one for one in servers if not one.path and not one.query_error]:
+    unscheduled = [one for one in servers if not one.path and not one.query_error]
+    previous = {member.name for member in members if agent_level(member.tags) == PREVIOUS.level}
+    if names := [one.node for one in unscheduled if one.node in previous]:
+        text = f"not scheduled on {list_names(names)}, because {PREVIOUS.name} has no default for that"
+        fix = "upgrade all servers"
+        yield Finding.of(kinds.BACKUPS_UNSCHEDULED, text, fix, *node_refs(names), level="ok", qualifier="upgrade")
+    if others := [one for one in unscheduled if one.node not in previous]:
         text = f"not scheduled on {list_names([one.node for one in others])}: backups stop while such a server leads"
-        fix = "set snapshot_agent.local_storage.path on all servers and restart them"
+        fix = "remove the empty snapshot_agent.local_storage.path there, or set data_dir, and restart the agent"
         yield Finding.of(
             kinds.BACKUPS_UNSCHEDULED,
             text,

@@ -1,4 +1,4 @@
-"""/v1/operator/backups/key: the recovery key, which encrypts scheduled backups."""
+"""/v1/operator/backups/key: the recovery key, which encrypts backups."""
 
 from typing import Annotated, TypedDict
 

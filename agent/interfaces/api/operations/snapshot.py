@@ -32,7 +32,8 @@ from mesh.model.command import Applied, RestoreChunk, RestoreEnd, RestoreReport
 from mesh.model.query import GetCaRoots, ReadMeta, ReadOptions
 
 _LOG = logging.getLogger("mesh.http")
-_GZIP_TYPE = "application/x-gzip"
+_GZIP_TYPE, _ENCRYPTED_TYPE = "application/x-gzip", "application/octet-stream"
+_GZIP_START = b"\x1f\x8b"
 
 
 class RestoredAccess(TypedDict):
@@ -77,17 +78,20 @@ class SnapshotApi(StateFamily):
         "GET /v1/snapshot",
         "Save a snapshot of the cluster's state; it contains the CA's private keys",
         by_servers("acl", "write"),
-        query=("stale",),
+        query=("stale", "encrypt"),
+        parameters={"encrypt": (FLAG, "Encrypt it with the recovery key, if any; only the CLI restores such a file")},
         answer=Never,
-        others=(ResponseSpec(content_type=_GZIP_TYPE),),
+        others=(ResponseSpec(content_type=_GZIP_TYPE), ResponseSpec(content_type=_ENCRYPTED_TYPE, when="If encrypted")),
         headers=READ_HEADERS,
     )
     async def _save(self, request: ApiRequest) -> ApiResponse:
-        first = await self._part(request.token, ArchiveCall(stale=request.params.has("stale")))
+        call = ArchiveCall(stale=request.params.has("stale"), encrypts=request.params.flag("encrypt"))
+        first = await self._part(request.token, call)
+        content_type = _GZIP_TYPE if first.data.startswith(_GZIP_START) else _ENCRYPTED_TYPE
         options = ReadOptions(consistency="stale" if request.params.has("stale") else "default")
         headers = query_headers(ReadMeta(first.index), options)
         return ApiResponse(
-            200, content_type=_GZIP_TYPE, headers=headers, stream=partial(self._send, request.token, first)
+            200, content_type=content_type, headers=headers, stream=partial(self._send, request.token, first)
         )
 
     async def _send(self, token: str, part: ArchivePart, send: Send) -> None:

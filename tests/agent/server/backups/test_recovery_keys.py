@@ -2,6 +2,7 @@
 
 import pytest
 from click.testing import CliRunner
+from msgspec.structs import replace
 
 from agent.cli.operations.snapshot import snapshot
 from agent.cli.setup.restore import rehearse_restore
@@ -9,7 +10,8 @@ from agent.common.config.values import BackupSchedule
 from agent.common.rpc.calls import AgentTlsCall, ArchiveCall, KeyringCall, RecoveryKeyCall, RotateAuthority
 from agent.server.backups.snapshot_archive import read_archive
 from mesh.errors import NotFound, ProtocolError, Refused
-from mesh.state.encryption import KEY_PREFIX
+from mesh.model.agent_tls import RecoveryKey
+from mesh.state.encryption import KEY_PREFIX, MAGIC
 from mesh.state.sealed import sealed_copies, unseal
 from tests.support.agents.clusters import until, world
 from tests.tools.record_release import FORMAT_LEVELS, RELEASED
@@ -18,13 +20,20 @@ GOSSIP_KEY = b"k" * 32
 READ = RecoveryKeyCall(action="read")
 
 
+def is_encrypted(path):
+    return path.read_bytes().startswith(MAGIC)
+
+
 @pytest.mark.slow
-async def test_a_secure_clusters_first_backup_is_encrypted_and_its_key_outlasts_other_rotations(tmp_path):
+async def test_a_new_key_encrypts_the_next_backup_and_outlasts_other_rotations(tmp_path):
     async with world(expect=1) as cluster:
-        schedule = BackupSchedule(path=str(tmp_path))
+        schedule = BackupSchedule(path=str(tmp_path), interval_s=1)
         server = await cluster.start_server("s1", bootstrap_secure=True, gossip_key=GOSSIP_KEY, backups=schedule)
         await until(lambda: list(tmp_path.glob("*.snap")))
-        (first,), key = tmp_path.glob("*.snap"), (await server.backend.ask(READ)).secret
+        assert not any(map(is_encrypted, tmp_path.glob("*.snap")))  # nobody has been given a key
+        key = (await server.backend.ask(RecoveryKeyCall(action="create"))).secret
+        await until(lambda: any(map(is_encrypted, tmp_path.glob("*.snap"))))
+        first = min(filter(is_encrypted, tmp_path.glob("*.snap")))
         for action in ("install-key", "use-key"):
             await server.backend.ask(KeyringCall(action, b"n" * 32))
         await server.backend.ask(AgentTlsCall(RotateAuthority()))
@@ -41,6 +50,21 @@ async def test_a_secure_clusters_first_backup_is_encrypted_and_its_key_outlasts_
         plain = state.read()
     assert key.encode() not in plain
     assert unseal(sealed_copies([plain])[0], [b"n" * 32]).agent_tls.recovery_key is None
+
+
+@pytest.mark.parametrize("action", ["create", "confirm", "path of mesh init"])
+async def test_an_earlier_releases_key_encrypts_nothing_until_an_operator_has_it(tmp_path, action):
+    async with world(expect=1) as cluster:
+        has_own_path = action == "path of mesh init"
+        schedule = BackupSchedule(path=str(tmp_path), is_default_path=not has_own_path)
+        server = await cluster.start_server("s1", backups=schedule)
+        await until(lambda: server.cluster.store.agent_tls.roots)
+        key = RecoveryKey(secret=KEY_PREFIX + "0" * 64)
+        await server.cluster.agent_authority.change(lambda state: replace(state, recovery_key=key))
+        if not has_own_path:
+            assert not (await server.backend.ask(ArchiveCall(encrypts=True))).data.startswith(MAGIC)
+            assert (await server.backend.ask(RecoveryKeyCall(action=action))).secret == key.secret
+        assert (await server.backend.ask(ArchiveCall(encrypts=True))).data.startswith(MAGIC)
 
 
 async def test_another_cluster_gets_a_key_on_request_and_only_its_servers_receive_it():

@@ -7,6 +7,7 @@ from collections.abc import AsyncIterator, Iterator
 from contextlib import asynccontextmanager
 from datetime import UTC, datetime
 from pathlib import Path
+from types import SimpleNamespace
 
 import msgspec
 import pytest
@@ -17,6 +18,7 @@ from agent.common.config.values import BackupSchedule
 from agent.common.http.messages import ApiRequest
 from agent.common.http.params import Params
 from agent.common.telemetry import Metrics
+from agent.interfaces.analysis.checks.cluster import Member
 from agent.interfaces.analysis.checks.servers import ServerBackups, check_backups
 from agent.interfaces.api.operations.diagnostics import DiagnosticsApi
 from agent.server.backups.archives import Captured
@@ -24,6 +26,7 @@ from agent.server.backups.folder import BackupFolder
 from agent.server.backups.schedule import ScheduledBackups
 from agent.server.backups.snapshot_archive import ArchiveMeta, pieces, read_archive
 from agent.server.raft.leadership import Leadership
+from mesh.agent_levels import PREVIOUS
 from mesh.model.command import KvDelete, KvSet, RestoreChunk, RestoreEnd
 from mesh.raft.ready import LeadershipChanged
 from tests.support.agents.clusters import until, world
@@ -37,15 +40,15 @@ META = ArchiveMeta(id="1-2-3", index=2, term=1, datacenter="dc1")
 class Server:
     """The schedule of one server, on a simulated clock. `is_full` makes the disk fail in the middle of a backup."""
 
-    def __init__(self, path: Path, clock: trio.testing.MockClock, *, retain: int = 3, series: str = "dc1-a") -> None:
+    def __init__(self, path: Path, clock: trio.testing.MockClock, *, retain: int = 3, fits: bool = False) -> None:
         self.leadership, self.is_full, self._clock = Leadership(), False, clock
         self.metrics, self.revoked = Metrics(self._unix_time_s), 0
         self.backups = ScheduledBackups(
-            BackupSchedule(path=str(path), interval_s=HOUR_S, retain=retain),
+            BackupSchedule(path=str(path), interval_s=HOUR_S, retain=retain, fits_free_space=fits),
             BackupFolder(path, writer="s1"),
             self.leadership,
             self.metrics,
-            series=lambda: series,
+            series=lambda: "dc1-a",
             capture=self._capture,
             unix_time_s=self._unix_time_s,
             trust=lambda: self.revoked,
@@ -164,13 +167,30 @@ async def test_files_of_other_clusters_stay_and_a_wrong_date_does_not_stop_backu
         assert names(tmp_path) == [*at_hours(0), *foreign]
 
 
-def test_a_backup_leaves_space_for_the_raft_log(tmp_path):
-    everything = shutil.disk_usage(tmp_path).total
-    with pytest.raises(OSError, match="on the disk of data_dir"):
-        BackupFolder(tmp_path, writer="s1", data_dir=str(tmp_path), reserve_bytes=everything).write(
-            "a", 0, META, [b"x"]
-        )
+@pytest.mark.parametrize(("total_mib", "reserve_mib"), [(1024, 256), (48, 24)])
+def test_a_backup_leaves_space_for_the_raft_log(tmp_path, monkeypatch, total_mib, reserve_mib):
+    usage = SimpleNamespace(total=total_mib << 20, free=reserve_mib << 20)
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: usage)
+    folder = BackupFolder(tmp_path, writer="s1", data_dir=str(tmp_path))
+    with pytest.raises(OSError, match=f"less than {reserve_mib} MiB on the disk of data_dir"):
+        folder.write("a", 0, META, [b"x"])
     assert names(tmp_path) == []
+    usage.free += 1 << 20
+    assert folder.write("a", 0, META, [b"x"]).path.exists()
+
+
+@pytest.mark.parametrize(("free_bytes", "kept"), [(400_000, (0, 1, 2, 3)), (220_000, (1, 2, 3)), (0, (3,))])
+async def test_by_default_the_oldest_backups_yield_to_a_small_disk(tmp_path, mock_clock, monkeypatch, free_bytes, kept):
+    monkeypatch.setattr(shutil, "disk_usage", lambda _: SimpleNamespace(total=1 << 30, free=free_bytes))
+    for name in at_hours(0, 1, 2):
+        (tmp_path / name).write_bytes(bytes(10_000))
+    mock_clock.jump(3 * HOUR_S)
+    async with Server(tmp_path, mock_clock, retain=30, fits=True).running() as server:
+        await server.wait(30)
+        assert names(tmp_path) == at_hours(*kept)
+        server.revoked += 1
+        await server.wait(30)
+        assert names(tmp_path) == [*at_hours(*kept), "dc1-a-20260301T030100Z-early.snap"]
 
 
 @pytest.mark.slow
@@ -224,7 +244,7 @@ def reported(**changes: object) -> ServerBackups:
         ([reported()], HOUR_S, ["ok"]),
         ([reported()], 3 * HOUR_S, ["failure"]),
         ([reported(last_error_message="full")], 0, ["failure"]),
-        ([reported(last_file="")], 0, ["warning"]),
+        ([reported(last_file="")], 0, ["ok"]),
         ([reported(), reported(leader=False, last_error_message="full")], 0, ["ok", "warning"]),
         ([reported(path=""), reported(leader=False)], 0, ["failure"]),
         ([reported(), reported(leader=False, path="", query_error="timed out")], 0, ["ok", "unknown"]),
@@ -232,3 +252,10 @@ def reported(**changes: object) -> ServerBackups:
 )
 def test_check_reports_failing_overdue_and_partly_configured_backups(servers, age_s, levels):
     assert [one.level for one in check_backups(servers, datetime.fromtimestamp(START_S + age_s, UTC))] == levels
+
+
+def test_a_leader_without_backups_is_no_failure_until_it_is_upgraded():
+    members = [Member("s1", 1, {"level": str(PREVIOUS.level)})]
+    servers = [reported(path=""), reported(node="s2", leader=False)]
+    (finding,) = check_backups(servers, datetime.fromtimestamp(START_S, UTC), members)
+    assert (finding.level, finding.fix) == ("ok", "upgrade all servers")
