@@ -7,7 +7,8 @@ from mesh.acl.entries import governed_destination
 from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
 from mesh.model.catalog import MESH_GATEWAY_KIND
-from mesh.model.command import Command, CommandResult, ConfigEntryDelete, ConfigEntrySet, Register, Transaction
+from mesh.model.command import Command, CommandResult, ConfigEntryDelete, ConfigEntrySet, Register, RestoreEnd, Transaction
+from mesh.model.formats import Level
 from mesh.model.mesh_gateways import with_authorization
 from mesh.model.transaction import Operation, ServiceOperation
 from mesh.state.screening import result_without_log
@@ -24,6 +25,8 @@ def command_to_append(store: Store, rights: AclAuthorizer, command: Command) -> 
     if isinstance(command, Transaction) and rights is not ALLOW_ALL:
         operations = with_hidden_keys_optional(rights, command.operations)
         command = command if operations is command.operations else Transaction(operations)
+    if isinstance(command, RestoreEnd) and rights.accessor and store.formats >= Level.ONE_SET_OF_DEFAULTS:
+        command = replace(command, operator=rights.accessor)
     command = _with_gateways_authorized(rights, command)
     result = result_without_log(store, command)
     if result is not None:

@@ -367,12 +367,16 @@ class RestoreChunk(msgspec.Struct, frozen=True, tag=True):
 class RestoreEnd(msgspec.Struct, frozen=True, tag=True):  # positional: the recorders of releases build it so
     """A command to finish a snapshot restore after all chunks, `size` bytes in total, are in the Raft log.
 
-    The snapshot replaces the state. The restored objects get this command's Raft index as their modify index.
+    The snapshot replaces the state. The restored objects get this command's Raft index as their modify index. With
+    `reverts_access`, tokens and denies return to the snapshot's too. The leader sets `operator` to the accessor ID of
+    the caller's token, which always stays.
     """
 
     restore_id: str
     size: int
     with_report: bool = False
+    reverts_access: bool = False
+    operator: str = ""
 
 
 class AuditReport(msgspec.Struct, frozen=True, tag=True):
@@ -493,10 +497,11 @@ Command = Change | Transaction | RestoreEnd | AuditReport
 
 
 class RestoreReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The access that a restore has brought back, and the access in its snapshot that stays withdrawn."""
+    """The access that a restore has brought back, the snapshot's that stays withdrawn, and the later that stays."""
 
     returned: tuple[str, ...]
     withheld: tuple[str, ...]
+    kept: tuple[str, ...] = ()
 
 
 class Applied(msgspec.Struct, frozen=True, tag=True):

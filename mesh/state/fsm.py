@@ -26,7 +26,7 @@ from mesh.state.migrations.steps import migrate
 from mesh.state.returning_access import limited, returning_access
 from mesh.state.store import Store
 from mesh.state.watch import AUDIT, EVERYTHING, WatchKey
-from mesh.state.withdrawn_access import keep_withdrawals
+from mesh.state.withdrawn_access import keep_later_access, keep_withdrawals
 
 _TOO_NEW = (
     "cannot restore a snapshot of format level {theirs} because the servers are at level {ours}: upgrade all "
@@ -143,6 +143,7 @@ class Fsm:
             if store.formats > self.store.formats:
                 raise Refused(_TOO_NEW.format(theirs=store.formats, ours=self.store.formats))
             saved_at, store.formats = store.formats, self.store.formats
+            saved_acls = set(store.acl.rows)
             store.agent_tls = self.store.agent_tls  # a backup must not change which agents are trusted
             store.agent_keys = self.store.agent_keys
             store.keep_replicas(self.store.replicas, index)
@@ -158,11 +159,15 @@ class Fsm:
             if store.formats >= Level.ONE_SET_OF_DEFAULTS:
                 migrate(store, saved_at, store.formats, index, set())
             keeps_withdrawals = store.formats >= Level.RESTORE_KEEPS_WITHDRAWALS
-            withheld = keep_withdrawals(store, self.store, index) if keeps_withdrawals else ()
+            withheld = limited(keep_withdrawals(store, self.store, index)) if keeps_withdrawals else ()
             store.acl = self.store.acl.after_restore(store.acl)
+            kept: tuple[str, ...] = ()
+            if store.formats >= Level.ONE_SET_OF_DEFAULTS:
+                kept, left_out = keep_later_access(store, self.store, command, saved_acls, index)
+                withheld += left_out
             result = Applied(index)
             if command.with_report:
-                report = RestoreReport(returned=returning_access(self.store, store), withheld=limited(withheld))
+                report = RestoreReport(returned=returning_access(self.store, store), withheld=withheld, kept=kept)
                 result = Applied(index, restore=report)
         except (Refused, ProtocolError) as error:
             rejected = Rejected(index, str(error), code=error.code)

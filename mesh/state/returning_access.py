@@ -20,6 +20,7 @@ from mesh.model.acl import (
     AclRow,
     AclToken,
     Grants,
+    key_of,
 )
 from mesh.model.config_entry import CLUSTER_DEFAULTS, RESOURCE, ConfigEntry
 from mesh.model.intention import Intention, is_audit
@@ -59,12 +60,18 @@ def _learning(current: Store, restored: Store) -> Iterator[str]:
 def _acl_objects(current: Store, restored: Store, kind: AclKind) -> Iterator[str]:
     for key, row in sorted(restored.acl.of_kind(kind)):
         former = current.acl.rows.get((kind, key))
-        is_same = former and former == replace(row, create_index=former.create_index, modify_index=former.modify_index)
-        if not is_same and (name := _acl_name(kind, row)):
+        if not is_same_row(former, row) and (name := acl_name(row)):
             yield f"{name}, as it was" if former else name
 
 
-def _acl_name(kind: AclKind, row: AclRow) -> str:
+def is_same_row(first: AclRow | None, second: AclRow) -> bool:
+    """Return whether two ACL objects differ only in their indexes."""
+    if first is None:
+        return False
+    return first == replace(second, create_index=first.create_index, modify_index=first.modify_index)
+
+
+def acl_name(row: AclRow) -> str:
     """Describe an ACL object. Return "" for one that every cluster or host has, or that grants nothing."""
     if isinstance(row, AclToken):
         if row.host or (row.accessor == ANONYMOUS_ACCESSOR and row.grants == Grants() and not row.roles):
@@ -76,14 +83,23 @@ def _acl_name(kind: AclKind, row: AclRow) -> str:
         return names and f"names of the host {row.node}: {names}"
     if isinstance(row, AclBindingRule):
         return f"ACL binding-rule {row.rule_id} of {row.auth_method}"
-    return "" if isinstance(row, AclPolicy) and row.policy_id in BUILTIN_POLICIES else f"ACL {kind} {row.name}"
+    is_builtin = isinstance(row, AclPolicy) and row.policy_id in BUILTIN_POLICIES
+    return "" if is_builtin else f"ACL {key_of(row)[0]} {row.name}"
+
+
+def intention_name(rule: Intention) -> str:
+    mode = ", in audit mode" if rule.audit else ""
+    return f"intention {rule.source} => {rule.destination} ({rule.action or 'L7 permissions'}{mode})"
+
+
+def entry_name(entry: ConfigEntry) -> str:
+    return entry.name if entry.kind == RESOURCE else f"{entry.kind}/{entry.name}"
 
 
 def _intentions(current: Store, restored: Store) -> Iterator[str]:
     before, after = current.intentions.rows, restored.intentions.rows
     for key, rule in sorted((before | after).items()):
-        name = f"intention {rule.source} => {rule.destination} ({rule.action or 'L7 permissions'}"
-        name += ", in audit mode)" if rule.audit else ")"
+        name = intention_name(rule)
         if key not in after:
             if rule.action != "allow" or rule.permissions:
                 yield f"{name} no longer applies"
@@ -99,7 +115,7 @@ def _entries(current: Store, restored: Store) -> Iterator[str]:
     before, after = current.config.rows, restored.config.rows
     for key, entry in sorted((before | after).items()):
         if entry.kind not in _ONLY_BALANCING and _contents(before.get(key)) != _contents(after.get(key)):
-            name = entry.name if entry.kind == RESOURCE else f"{entry.kind}/{entry.name}"
+            name = entry_name(entry)
             yield name if key not in before else f"{name}, as it was" if key in after else f"{name} no longer applies"
 
 

@@ -1,16 +1,23 @@
-"""The withdrawals that a restore into a running cluster does not undo: of learning, users, labels and suggestions."""
+"""The withdrawals that a restore into a running cluster does not undo.
+
+Those of learning, users, labels and suggestions always last. Deleted tokens and later denies last unless the operator
+asks to revert them.
+"""
 
 from msgspec.structs import replace
 
-from mesh.model.acl import AclBindingRule, AclToken, Grants
-from mesh.model.command import AclDelete, AclSet
+from mesh.model.acl import AclBindingRule, AclKey, AclToken, Grants
+from mesh.model.command import AclDelete, AclSet, RestoreEnd
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
 from mesh.model.formats import Level
 from mesh.model.learning import KEY_PREFIX
 from mesh.model.ownership import unedited_mark
 from mesh.model.users import ADDED_MARK, INVITED, user_name
 from mesh.names import fold
+from mesh.state.kept_denies import keep_denies
 from mesh.state.kept_labels import keep_labels
+from mesh.state.kept_tokens import delete_ended_tokens, has_same_origin, keep_later_tokens, keep_operator
+from mesh.state.returning_access import limited
 from mesh.state.store import Store
 
 
@@ -26,6 +33,24 @@ def keep_withdrawals(backup: Store, current: Store, index: int) -> tuple[str, ..
             left_out += keep_labels(backup, current, index)
     backup.pairs.withdraw(current.pairs.withdrawn())
     return tuple(left_out)
+
+
+def keep_later_access(
+    backup: Store, current: Store, command: RestoreEnd, saved: set[AclKey], index: int
+) -> tuple[tuple[str, ...], tuple[str, ...]]:
+    """Apply the current tokens and denies to a backup, last. Return the lines for what stays, and what is left out.
+
+    `saved` has the keys of the backup's ACL objects as it was taken.
+    """
+    keeps = backup.roots is current.roots and not command.reverts_access
+    denies, allows = keep_denies(backup, current, index) if keeps else ([], [])
+    later, ended = [], []
+    if backup.acl is not current.acl:  # a backup without ACLs has replaced none
+        if keeps and has_same_origin(backup.acl, current.acl):
+            ended = delete_ended_tokens(backup.acl, current.acl, index)
+            later = keep_later_tokens(backup.acl, current.acl, saved, index)
+        later = keep_operator(backup.acl, current.acl, command.operator, index) + later
+    return limited(denies) + limited(later), limited(allows) + limited(ended)
 
 
 def _keep_learning(backup: Store, current: Store, index: int) -> list[str]:

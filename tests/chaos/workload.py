@@ -252,5 +252,5 @@ class Workload:
 
     def restore(self, agent: Agent, archive: bytes, acknowledged: Acknowledged) -> None:
         with self._lock:
-            agent.insist("PUT", "/v1/snapshot", archive)
+            agent.insist("PUT", "/v1/snapshot?revert-access", archive)
             self.acknowledged = acknowledged

@@ -1,12 +1,15 @@
 """`mesh secure` from every starting point, and hosts that join the result with a join token."""
 
+import gzip
 import json
+from functools import partial
 from collections.abc import Callable, Iterator
 from pathlib import Path
 
 import pytest
 
 from mesh.ca import agents
+from mesh.state.encryption import MAGIC
 from tests.e2e.commands import run_mesh
 from tests.support.agents.processes import AgentProcess, wait_until
 
@@ -131,6 +134,32 @@ def test_a_client_that_cannot_check_a_token_does_not_advise_the_command_that_fai
         client.kill()
     assert "-retry-join" in advice
     assert "mesh join" not in advice
+
+
+def test_a_saved_snapshot_is_encrypted_and_its_restore_keeps_a_replaced_management_token(start: Start, tmp_path: Path):
+    server, file = start("s1", "-dev"), tmp_path / "backup"
+    leaked = run_mesh(server, "secure", "-enforce").stdout.strip()
+    assert "in clear text" in run_mesh(server, "snapshot", "save", str(file), token=leaked).stderr
+    run_mesh(server, "snapshot", "key", "-create", token=leaked)
+    run_mesh(server, "snapshot", "save", "-unencrypted", str(file), token=leaked)
+    assert leaked.encode() in gzip.decompress(file.read_bytes())
+    assert run_mesh(server, "snapshot", "save", str(file), token=leaked).stdout.startswith("Saved and verified")
+    assert file.read_bytes().startswith(MAGIC)
+
+    create = ("acl", "token", "create", "-policy-name=global-management", "-format=json")
+    new = json.loads(run_mesh(server, *create, token=leaked).stdout)
+    accessor = json.loads(run_mesh(server, "acl", "token", "read", "-self", "-format=json", token=leaked).stdout)["AccessorID"]
+    mesh = partial(run_mesh, server, token=new["SecretID"])
+    mesh("acl", "token", "delete", f"-accessor-id={accessor}")
+    mesh("intention", "create", "-deny", "web", "db")
+
+    report = mesh("snapshot", "restore", str(file)).stderr
+    assert f"not restored:\n  ACL token {accessor}" in report
+    assert f"still in effect:\n  intention web => db (deny)\n  ACL token {new['AccessorID']}" in report
+    run_mesh(server, "acl", "token", "list", token=leaked, status=1)
+    assert "web => db (deny) no longer applies" in mesh("snapshot", "restore", "-revert-access", str(file)).stderr
+    for token in (leaked, new["SecretID"]):
+        run_mesh(server, "acl", "token", "list", token=token)
 
 
 def test_a_restore_names_an_unknown_datacenter_and_reports_an_adopted_acl_mode(start: Start, tmp_path: Path):

@@ -128,23 +128,32 @@ def _listed(world):
     return set().union(*(host.listed() for host in world.hosts))
 
 
+def _denied(world):
+    rules = world.store.intentions.all()
+    return {("intention", rule.source, rule.destination) for rule in rules if rule.action == "deny"}
+
+
 def restore(world, pick):
-    """Tokens, intentions and sites may return if they are listed, except for a removed user's and a label's."""
+    """Intentions and sites may return if they are listed, except for a removed user's and a label's.
+
+    So may tokens, and the intentions that replace a deny, but only on request.
+    """
     users, running = world.mesh("user list"), _listed(world) & world.access()
-    listed = "\n".join(world.restore(pick(world.backups[-5:])).returned)
+    was_denied = _denied(world)
+    reverts_access = pick((True, False))
+    listed = "\n".join(world.restore(pick(world.backups[-5:]), reverts_access=reverts_access).returned)
     world.short_lived &= {rule.source for rule in world.store.intentions.all()}
     for host in world.hosts:
         host.wait_a_minute()
     restored = world.access()
-    denied = {("intention", rule.source, SERVICE) for rule in world.store.intentions.all() if rule.action == "deny"}
-    assert running - denied <= restored, "the restore has cut a running label's access"
+    assert running - _denied(world) <= restored, "the restore has cut a running label's access"
     if world.short_lived:  # only the next invitation shows whether -ttl was kept
         world.mesh("user add ann -gateway gateway.test")
     invited = world.access() - restored
 
     def is_named(access):
         kind, *names = access
-        if access in _listed(world):
+        if access in _listed(world) or (not reverts_access and (kind == "token" or access in was_denied)):
             return False
         if kind == "site":
             return names[0] in listed
@@ -268,6 +277,7 @@ FAULTS = {
     "a restore revives a revoked name": ("name", fsm, "keep_credentials", _with_saved_names),
     "a restore revives a label's site": ("site", kept_labels, "_delete_site", _nothing),
     "a restart revives a label's site": ("site", queries, "site_states", lambda *_: {}),
+    "a restore revives a token": ("token", withdrawn_access, "delete_ended_tokens", _nothing),
     "a restore lists no token": ("token", returning_access, "_acl_objects", _nothing),
     "a restore lists no intention": ("intention", returning_access, "_intentions", _nothing),
     "a restore forgets deleted intentions": ("suggestion", fsm, "keep_withdrawals", _with_saved_pairs),

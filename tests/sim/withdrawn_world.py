@@ -118,11 +118,11 @@ class OperatedWorld(World):
     def save(self):
         self.backups.append(self._fsm.snapshot())
 
-    def restore(self, snapshot):
+    def restore(self, snapshot, *, reverts_access):
         backup = zlib.compress(b"".join(snapshot()), 1)
         self.commit(RestoreChunk("r", 0, backup))
         self._index += 1
-        end = COMMAND_CODEC.encode(RestoreEnd("r", len(backup), with_report=True))
+        end = COMMAND_CODEC.encode(RestoreEnd("r", len(backup), with_report=True, reverts_access=reverts_access))
         return self._fsm.apply(self._index, end).work()().restore
 
     async def suggested(self):

@@ -46,12 +46,14 @@ def key_notice(key: str) -> str:
     )
 
 
-def access_report(returned: Sequence[str], withheld: Sequence[str] = ()) -> str:
-    """Describe the access that a restore brings back, and the access that it leaves out."""
+def access_report(returned: Sequence[str], withheld: Sequence[str] = (), kept: Sequence[str] = ()) -> str:
+    """Describe the access that a restore brings back, the access that it leaves out, and the changes that stay."""
     lines = ["Review the access that the restore brings back:" if returned else "The restore brings back no access."]
     lines += (f"  {line}" for line in returned)
     if withheld:
         lines += ("Ended or removed since the snapshot, and not restored:", *(f"  {line}" for line in withheld))
+    if kept:
+        lines += ("Added or changed since the snapshot, and still in effect:", *(f"  {line}" for line in kept))
     return "\n".join(map(printable, lines))
 
 

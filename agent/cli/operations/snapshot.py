@@ -162,12 +162,15 @@ def _key_of_server() -> str:
 @snapshot.command()
 @click.argument("file", type=click.Path(path_type=Path))
 @recovery_key_flag
+@click.option("-revert-access", is_flag=True, help="Also bring back deleted tokens, and remove later tokens and denies.")
 @api_flags
 @waits_for_proxies
-def restore(*, file: Path, recovery_key: str = "", **_: object) -> None:
+def restore(*, file: Path, recovery_key: str = "", revert_access: bool = False, **_: object) -> None:
     """Replace the cluster's entire state with the snapshot in FILE. The snapshot is verified first.
 
-    Stopped learning stays stopped, and removed users stay removed. The command lists the other access that returns.
+    In the snapshot's own cluster, deleted tokens stay deleted, and later tokens and denies stay in effect. Stopped
+    learning stays stopped, and removed users stay removed. The command lists all that, and the access that returns.
+    Your own token always stays valid. Without ACLs, run the command on a server.
     """
     api = connect()
     try:
@@ -178,12 +181,17 @@ def restore(*, file: Path, recovery_key: str = "", **_: object) -> None:
     except Refused as error:
         api.fail(str(error))
     before = api.aside(ACL_MODE)
-    response = api.call("PUT", "/v1/snapshot", {"report": ""}, body=data)
+    params = {"report": ""} | ({"revert-access": ""} if revert_access else {})
+    report = api.call("PUT", "/v1/snapshot", params, body=data).json()
+    kept = report.get("Kept", ())  # an agent of PREVIOUS omits it
     click.echo("Restored snapshot")
-    click.echo(access_report(response.json()["Returned"], response.json()["Withheld"]), err=True)
+    click.echo(access_report(report["Returned"], report["Withheld"], kept), err=True)
+    if (kept or report["Withheld"]) and not revert_access:
+        click.echo("To return all tokens and denies to the snapshot's, repeat this with -revert-access.", err=True)
     after = api.aside(ACL_MODE)
     if before and isinstance(after, dict) and after != before:
         click.echo(f"This cluster now has the snapshot's ACL mode and tokens. {acl_summary(after)}", err=True)
+        click.echo("If its management token is lost, `mesh acl bootstrap` explains how to replace it.", err=True)
     datacenters = api.aside("/v1/catalog/datacenters")
     if isinstance(datacenters, list) and len(datacenters) > 1:
         text = (

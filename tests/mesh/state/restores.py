@@ -16,9 +16,15 @@ def state(*commands, level=LEVEL, cluster_id="one"):
     return fsm
 
 
-def restore(current, backup):
+def restore_report(current, backup, **options):
     data = zlib.compress(b"".join(backup.snapshot()()))
     current.apply(100, COMMAND_CODEC.encode(RestoreChunk("r", 0, data)))
-    assert current.apply(101, COMMAND_CODEC.encode(RestoreEnd("r", len(data)))).work()() == Applied(101)
+    result = current.apply(101, COMMAND_CODEC.encode(RestoreEnd("r", len(data), with_report=True, **options))).work()()
+    assert result == Applied(101, restore=getattr(result, "restore", None))
     Fsm(Store()).restore(101, current.snapshot()())  # the result is consistent
+    return result.restore
+
+
+def restore(current, backup):
+    restore_report(current, backup)
     return current.store

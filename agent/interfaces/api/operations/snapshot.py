@@ -40,7 +40,8 @@ class RestoredAccess(TypedDict):
     """The effect of a restore on access."""
 
     Returned: Annotated[list[str], "The objects that may allow more than before the restore"]
-    Withheld: Annotated[list[str], "The snapshot's learning periods and users that were not restored"]
+    Withheld: Annotated[list[str], "The snapshot's tokens, intentions, learning periods and users that were not restored"]
+    Kept: Annotated[list[str], "The later denies, tokens, policies and roles that stay"]
 
 
 class SnapshotApi(StateFamily):
@@ -114,14 +115,18 @@ class SnapshotApi(StateFamily):
         by_agent("acl", "write"),  # checked before the archive is read
         body_bytes_max=ARCHIVE_BYTES_MAX,
         body=(),
-        query=("report",),
-        parameters={"report": (FLAG, "List the access that returns, if all servers can; else the response is empty")},
+        query=("report", "revert-access"),
+        parameters={
+            "report": (FLAG, "List the access that returns, if all servers can; else the response is empty"),
+            "revert-access": (FLAG, "Also bring back deleted tokens, and remove later tokens and denies"),
+        },
         others=(ResponseSpec(shape=RestoredAccess, when="With `report`"),),
     )
     async def _restore(self, request: ApiRequest) -> ApiResponse:
         from agent.server.backups.snapshot_archive import pieces, read_archive  # a client rarely needs it
 
         assert request.body_file is not None
+        reverts_access = request.params.flag("revert-access")
         with request.body_file as archive:
             await self._require_datacenter(request)
             archive.seek(0)
@@ -135,7 +140,8 @@ class SnapshotApi(StateFamily):
             while (piece := await trio.to_thread.run_sync(next, remaining, b"")) != b"":
                 require_applied(await self._backend(request).apply(RestoreChunk(restore_id, size, piece)))
                 size += len(piece)
-        result = await self._backend(request).apply(RestoreEnd(restore_id, size, with_report=True))
+        end = RestoreEnd(restore_id, size, with_report=True, reverts_access=reverts_access)
+        result = await self._backend(request).apply(end)
         require_applied(result)
         _LOG.warning(
             "the cluster's state was replaced by restoring snapshot %s from datacenter %s", meta.id, meta.datacenter
@@ -144,5 +150,6 @@ class SnapshotApi(StateFamily):
             for line in report.returned:
                 _LOG.warning("the restore may have brought back access: %r", line)
             if request.params.flag("report"):
-                return json_response(RestoredAccess(Returned=[*report.returned], Withheld=[*report.withheld]))
+                access = RestoredAccess(Returned=[*report.returned], Withheld=[*report.withheld], Kept=[*report.kept])
+                return json_response(access)
         return empty_response()
