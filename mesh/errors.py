@@ -51,6 +51,7 @@ class Code(StrEnum):
     QUERY_NOT_FOUND = auto()
     RAFT_PEER_NOT_FOUND = auto()
     RESOURCE_NOT_FOUND = auto()
+    SERVER_ONLY = auto()
     SERVER_TOO_OLD = auto()
     SERVICE_NOT_FOUND = auto()
     TOO_MANY_CONNECTIONS = auto()

@@ -3,6 +3,7 @@
 from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
+from agent.cluster.gossip.servers import CLIENT_ROLE
 from agent.upgrade import balancing, defaults, inheritance, last_resorts, limits, selection, workloads
 from agent.upgrade.change import Change, format_names, in_order
 from agent.upgrade.cluster import StoredCluster
@@ -49,7 +50,20 @@ def list_changes(store: Store, members: Members, datacenter: str) -> list[Change
     """Return what changes when the servers with this state are upgraded."""
     cluster = StoredCluster(store, datacenter)
     of_state = (change for source in _SOURCES for change in source(cluster))
-    return in_order((*older_members(members, datacenter), *of_state, *_secondaries(cluster, members)))
+    of_members = (*older_members(members, datacenter), *_secondaries(cluster, members), *_server_only(cluster, members))
+    return in_order((*of_members, *of_state))
+
+
+def _server_only(cluster: StoredCluster, members: Members) -> Iterator[Change]:
+    """Yield the requests that clients and other datacenters can no longer make without ACLs."""
+    has_clients = any(tags.get("role") == CLIENT_ROLE for tags in members.lan.values())
+    if cluster.store.acl.mode.mode == "off" and (has_clients or members.other_datacenters(cluster.datacenter)):
+        yield Change(
+            kind="unknown",
+            subject="backup jobs on clients",
+            text="without ACLs, snapshots, restores and changes of the CA or the ACL mode need a server's own API",
+            fix="run such jobs on a server of this datacenter, or turn on ACLs and give them a token with acl:write",
+        )
 
 
 def _secondaries(cluster: StoredCluster, members: Members) -> Iterator[Change]:

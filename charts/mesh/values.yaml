@@ -81,7 +81,7 @@ server:
     loadBalancerSourceRanges: []
   # The decision for a call that no intention matches: deny or allow. AuthorizationPolicies restrict it further.
   defaultPolicy: deny
-  # Each server's volume. Kubernetes rejects an upgrade that changes these two.
+  # Each server's volume, for its state and its hourly backups. Kubernetes rejects an upgrade that changes these two.
   storage: 1Gi
   storageClass: ""
   # More agent configuration, as in a JSON configuration file.

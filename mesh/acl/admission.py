@@ -7,7 +7,15 @@ from mesh.acl.entries import governed_destination
 from mesh.acl.transaction_reads import with_hidden_keys_optional
 from mesh.acl.usage import Recording
 from mesh.model.catalog import MESH_GATEWAY_KIND
-from mesh.model.command import Command, CommandResult, ConfigEntryDelete, ConfigEntrySet, Register, RestoreEnd, Transaction
+from mesh.model.command import (
+    Command,
+    CommandResult,
+    ConfigEntryDelete,
+    ConfigEntrySet,
+    Register,
+    RestoreEnd,
+    Transaction,
+)
 from mesh.model.formats import Level
 from mesh.model.mesh_gateways import with_authorization
 from mesh.model.transaction import Operation, ServiceOperation

@@ -6,7 +6,7 @@ import struct
 import subprocess
 from pathlib import Path
 
-_SIZE_MIB = 336  # scheduled backups leave 256 MiB free
+_SIZE_MIB = 336  # scheduled backups leave half of it free
 _FORMAT = ("mkfs.ext4", "-q", "-b", "4096", "-m", "0", "-N", "4096", "-J", "size=4")
 # The journal is not committed by a timer, and a rename does not flush the file. Programs may rely on neither.
 _OPTIONS = "loop,commit=3600,noauto_da_alloc"

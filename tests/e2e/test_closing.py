@@ -106,7 +106,7 @@ def test_a_running_cluster_is_hardened_and_no_request_fails(release: str, tmp_pa
             # Whoever leads loses power with the writes that it was about to answer, at once and after the next step.
             for path in ("/v1/operator/tls/rotate", "/v1/operator/tls/rotate?services"):
                 lost = cluster.leader()
-                assert web.request("PUT", path, b"")[0] == 200
+                assert lost.request("PUT", path, b"")[0] == 200
                 lost.kill()
                 lost.start()
                 lost.wait_ready()

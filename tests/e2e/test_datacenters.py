@@ -70,7 +70,7 @@ def test_each_datacenter_has_its_own_state_and_every_agent_reaches_both(agents):
         assert json.loads(agent.get("/v1/status/leader?dc=dc2")) == there.rpc_address
         assert json.loads(agent.get("/v1/operator/raft/configuration?dc=dc2"))["Servers"][0]["Node"] == "there"
         assert agent.request("GET", "/v1/kv/key?dc=dc9") == (500, b"No path to datacenter")
-    assert client.get("/v1/snapshot?dc=dc2")[:2] == b"\x1f\x8b"
+        assert agent.request("GET", "/v1/snapshot?dc=dc2")[0] == 403  # without ACLs, it needs a server of dc2
 
 
 def test_the_coordinates_of_each_datacenter_are_known_everywhere(agents):

@@ -69,6 +69,6 @@ def test_a_host_without_a_setting_inherits_the_deny_of_the_servers(tmp_path, pro
             assert allows(server) is False
             wait_until(lambda: "is deny, but it is allow on c1" in checked(server))
 
-            client.put("/v1/acl/mode", {"Mode": "deny"})
+            server.put("/v1/acl/mode", {"Mode": "deny"})
             wait_until(lambda: header(client) == "deny")
             assert mesh.ask()[0] == 200  # enforcing ACLs cuts no traffic

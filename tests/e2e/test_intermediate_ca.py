@@ -51,8 +51,8 @@ def test_importing_retiring_and_restoring_cost_no_request_and_keep_an_old_certif
 
         def replace_intermediate():
             chain = issuing.sign(run_mesh(server, "connect", "ca", "csr").stdout, name="Mesh")  # the same subject
-            run_mesh(caller, "connect", "ca", "import", "-", stdin=chain)
-            output = run_mesh(caller, "connect", "ca", "retire").stdout
+            run_mesh(server, "connect", "ca", "import", "-", stdin=chain)
+            output = run_mesh(server, "connect", "ca", "retire").stdout
             assert ("--drain-time-s" in output) == any(map(proxies.is_envoy, (CALLER, CALLEE)))
             load.wait(50)
 
@@ -73,7 +73,7 @@ def test_importing_retiring_and_restoring_cost_no_request_and_keep_an_old_certif
             run_mesh(server, "snapshot", "restore", backup)
             assert server.get("/v1/connect/ca/roots?pem=true") == roots
             load.wait(50)
-            run_mesh(caller, "connect", "ca", "retire")  # returns once the proxies trust only the servers' roots
+            run_mesh(server, "connect", "ca", "retire")  # returns once the proxies trust only the servers' roots
             assert not is_served(connect)
             load.wait(50)
             assert load.failures == []

@@ -233,7 +233,8 @@ def test_acl_endpoints_report_that_acls_are_disabled(client):
         client.agent.token.set_default("secret")
 
 
-def test_a_snapshot_restores_the_earlier_state(client):
+def test_a_snapshot_restores_the_earlier_state(cluster):
+    client = consul.Consul(host=cluster.servers[0].address, port=cluster.servers[0].http)
     client.kv.put("kept", "1")
     saved = client.snapshot.save()
     client.kv.put("kept", "2")

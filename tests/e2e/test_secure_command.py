@@ -2,8 +2,8 @@
 
 import gzip
 import json
-from functools import partial
 from collections.abc import Callable, Iterator
+from functools import partial
 from pathlib import Path
 
 import pytest
@@ -148,7 +148,9 @@ def test_a_saved_snapshot_is_encrypted_and_its_restore_keeps_a_replaced_manageme
 
     create = ("acl", "token", "create", "-policy-name=global-management", "-format=json")
     new = json.loads(run_mesh(server, *create, token=leaked).stdout)
-    accessor = json.loads(run_mesh(server, "acl", "token", "read", "-self", "-format=json", token=leaked).stdout)["AccessorID"]
+    accessor = json.loads(run_mesh(server, "acl", "token", "read", "-self", "-format=json", token=leaked).stdout)[
+        "AccessorID"
+    ]
     mesh = partial(run_mesh, server, token=new["SecretID"])
     mesh("acl", "token", "delete", f"-accessor-id={accessor}")
     mesh("intention", "create", "-deny", "web", "db")

@@ -140,7 +140,7 @@ def test_a_ca_rotation_fails_no_request_even_if_agents_are_down(world, load, str
     away.kill()
     caller.kill()
     changed = {"Provider": "consul", "Config": {"LeafCertTTL": "24h", "PrivateKeyType": "rsa", "PrivateKeyBits": 2048}}
-    other.put("/v1/connect/ca/configuration", changed)
+    leader.put("/v1/connect/ca/configuration", changed)
     wait_until(lambda: world.proxies.has_intermediate(other, "echo"))
     assert new_stream_works(world)  # the caller's worker has heard of the old root only
     away.start()

@@ -31,7 +31,8 @@ def test_an_operator_logs_in_although_the_leader_changes(tmp_path):
         (agent,) = cluster.clients
         wait_until(lambda: json.loads(agent.get("/v1/operator/autopilot/health") or "{}").get("FailureTolerance") == 1)
         wait_until(lambda: run_mesh(agent, "tls", "status").stdout.count(" certified ") == len(cluster.agents))
-        api.headers["X-Consul-Token"] = run_mesh(agent, "secure", "-enforce").stdout.strip()
+        api.headers["X-Consul-Token"] = run_mesh(cluster.servers[0], "secure", "-enforce").stdout.strip()
+        wait_until(lambda: api.get("/v1/acl/token/self").is_success)
         create_auth_method(api, provider)
         flags = ["-type=oidc", "-method=sso", f"-token-sink-file={sink}", f"-oidc-callback-listen-addr={address}"]
         environment = os.environ | {"MESH_HTTP_ADDR": agent.url, "BROWSER": "true", "CONSUL_HTTP_TOKEN": "expired"}

@@ -162,7 +162,9 @@ def _key_of_server() -> str:
 @snapshot.command()
 @click.argument("file", type=click.Path(path_type=Path))
 @recovery_key_flag
-@click.option("-revert-access", is_flag=True, help="Also bring back deleted tokens, and remove later tokens and denies.")
+@click.option(
+    "-revert-access", is_flag=True, help="Also bring back deleted tokens, and remove later tokens and denies."
+)
 @api_flags
 @waits_for_proxies
 def restore(*, file: Path, recovery_key: str = "", revert_access: bool = False, **_: object) -> None:

@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from agent.cluster.acl.resolver import Resolver
 from agent.cluster.state import permissions
+from agent.cluster.state.server_only import deny_if_server_only
 from agent.common.rpc.calls import OWN, Call, ElsewhereCall, PlacesCall, Principal, StatusCall
 from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
@@ -56,6 +57,10 @@ class AuthorizerLookup:
         self._resolver = resolver
         self.default_token = default_token
         self.usage = usage
+
+    @property
+    def is_off(self) -> bool:
+        return self._resolver.mode == "off"
 
     def known(self, speaker: Principal) -> AclAuthorizer | None:
         """Return the permissions of the caller `speaker`, or None if a server must be queried for them."""
@@ -175,6 +180,11 @@ class Guard:
         """Raise PermissionDenied unless the caller may make this RPC call."""
         if rights is not ALLOW_ALL:
             permissions.require_call(self._store, rights, call)
+
+    def require_relayed(self, call: Call[Any], datacenter: str) -> None:
+        """Raise PermissionDenied if ACLs are off, and the call would have to come from a server's own API."""
+        if self._lookup.is_off:
+            deny_if_server_only(call, datacenter)
 
     def require_read(self, rights: AclAuthorizer, query: ReadQuery[object]) -> None:
         """Raise PermissionDenied if the caller may not run this query, whatever its result would be."""

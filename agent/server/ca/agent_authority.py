@@ -7,7 +7,6 @@ mTLS.
 import hashlib
 import hmac
 import logging
-import secrets
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
 from fnmatch import fnmatchcase

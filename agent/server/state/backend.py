@@ -22,6 +22,7 @@ from agent.cluster.state.guard import OPEN, Guard
 from agent.cluster.state.open_requests import OpenRequests
 from agent.cluster.state.overload import OverloadProtection
 from agent.cluster.state.request_limits import RequestLimits
+from agent.cluster.state.server_only import is_from_server
 from agent.cluster.state.usage_reports import UsageCollector
 from agent.common.rpc.caller import UNKNOWN, Caller
 from agent.common.rpc.calls import (
@@ -408,6 +409,8 @@ class ServerBackend(RpcBackend):
         require_role(call, caller, datacenter=self._datacenter, is_closed=self.is_closed())
         if isinstance(call, ElsewhereCall):
             self._remote.require_recent_agents(call, caller.datacenter)
+        if not is_from_server(call, caller, self._datacenter):
+            self._guard.require_relayed(call, self._datacenter)
         if caller.role != "server" or caller.datacenter != self._datacenter:  # local servers name the caller
             call = call.said_by(replace(call.asker, agent=caller.node or ANY_NODE))
         return await self._handle_call(call)
@@ -484,4 +487,5 @@ class ServerBackend(RpcBackend):
         if isinstance(request, _LOCAL_ONLY):
             # In particular, a datacenter's CA signs certificates only for its own agents.
             raise Refused(f"{type(request).__name__} is for the agents of datacenter {call.datacenter} only")
+        self._guard.require_relayed(request, self._datacenter)
         return await self._handle_call(request.said_by(replace(request.asker, agent=REMOTE_DATACENTER)))

@@ -80,7 +80,7 @@ async def test_requiring_mtls_interrupts_no_agent():
             await until(lambda: all(server.cluster.port.is_closed for server in cluster.servers()))
             reached = written + 50
             await until(lambda: written > reached)
-            await client.backend.ask(AgentTlsCall(RotateAuthority()))
+            await cluster.servers()[0].backend.ask(AgentTlsCall(RotateAuthority()))
             reached = written + 50
             await until(lambda: written > reached)
             nursery.cancel_scope.cancel()

@@ -172,3 +172,13 @@ def test_older_members_and_datacenters_are_listed_by_name():
     older = {("member", "old"), ("member", "datacenter dc2")}
     assert listed(installed(lacks_defaults=False), members) == older | BY_TAG
     assert listed(installed(), members) - listed(installed()) == {*older, ("unknown", "datacenter dc2")}
+
+
+@pytest.mark.parametrize(
+    ("mode", "role", "is_listed"), [("off", "node", True), ("off", "consul", False), ("warn", "node", False)]
+)
+def test_backup_jobs_on_clients_are_listed_without_acls(mode, role, is_listed):
+    store = installed()
+    store.acl.mode = replace(store.acl.mode, mode=mode)
+    members = Members(lan={"host": {"role": role, "level": str(PREVIOUS.level)}})
+    assert (("unknown", "backup jobs on clients") in listed(store, members)) == is_listed

@@ -131,9 +131,17 @@ def test_the_operator_keeps_its_token_and_permissions(saved, cluster_id, reverts
         (["web db deny"], ["web db allow"], ["web db deny"]),
         (["old db allow", "bad db deny"], ["* db deny", "new db allow"], ["* db deny", "new db allow", "bad db deny"]),
         (["* db deny", "web db allow"], ["* db deny"], ["* db deny", "web db allow"]),
-        (["* db allow", "cron db allow"], ["web * deny", "web api allow"], ["web * deny", "web api allow", "cron db allow"]),
+        (
+            ["* db allow", "cron db allow"],
+            ["web * deny", "web api allow"],
+            ["web * deny", "web api allow", "cron db allow"],
+        ),
         (["web db allow"], ["* * deny", "cron * allow"], ["* * deny", "cron * allow"]),
-        (["user:invited/ann db allow"], ["* db deny", "user:invited/ann api allow"], ["* db deny", "user:invited/ann db allow"]),
+        (
+            ["user:invited/ann db allow"],
+            ["* db deny", "user:invited/ann api allow"],
+            ["* db deny", "user:invited/ann db allow"],
+        ),
     ],
     ids=["a pair", "a lifted deny", "exceptions", "an earlier deny", "a caller", "everything", "a user"],
 )

@@ -40,7 +40,9 @@ class RestoredAccess(TypedDict):
     """The effect of a restore on access."""
 
     Returned: Annotated[list[str], "The objects that may allow more than before the restore"]
-    Withheld: Annotated[list[str], "The snapshot's tokens, intentions, learning periods and users that were not restored"]
+    Withheld: Annotated[
+        list[str], "The snapshot's tokens, intentions, learning periods and users that were not restored"
+    ]
     Kept: Annotated[list[str], "The later denies, tokens, policies and roles that stay"]
 
 

@@ -80,7 +80,7 @@ async def test_forgetting_the_old_ca_locks_out_no_running_agent():
         await until(lambda: all(len(one.cluster.members()) == len(everybody) for one in made.servers()))
         await until(lambda: all(one.port.shown.is_certified for one in everybody))
         await client.backend.ask(AgentTlsCall(RequireTls(required=True, force=True)))
-        (root,) = (await linked.backend.ask(AgentTlsCall(RotateAuthority(forget=True)))).roots
+        (root,) = (await made.servers()[0].backend.ask(AgentTlsCall(RotateAuthority(forget=True)))).roots
         for one in everybody:
             await until(lambda one=one: one.port.trust.roots == (root,))
             assert is_signed_by(load_pem(one.port.shown.chain_pem), (root,))

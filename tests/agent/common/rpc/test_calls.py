@@ -69,7 +69,10 @@ SENT = [
         OperatorCall(ListServers(stale=True)),
         {"type": "operator", "action": {"type": "list_servers", "stale": True}, "forwarded": False},
     ),
-    (ArchiveCall("a", 5), {"type": "archive", "archive_id": "a", "offset": 5, "stale": False, "encrypts": False, "forwarded": False}),
+    (
+        ArchiveCall("a", 5),
+        {"type": "archive", "archive_id": "a", "offset": 5, "stale": False, "encrypts": False, "forwarded": False},
+    ),
     (ElsewhereCall("dc2", b"x"), {"type": "elsewhere", "datacenter": "dc2", "body": b"x", "forwarded": False}),
     (EventCall("e", b"x"), {"type": "event", "name": "e", "payload": b"x"}),
     (

@@ -52,7 +52,7 @@ async def test_a_restored_state_is_on_all_servers_and_wakes_blocking_queries() -
             noise = b"".join((index * 2654435761 % 2**32).to_bytes(4, "big") for index in range(number, 100_000, 2))
             await leader.write(KvSet(f"noise/{number}", noise))
         await leader.write(KvSet("kept", big))
-        async with api_of(client) as http:
+        async with api_of(cluster.followers()[0]) as http:
             saved = await http.get(PATH)
             assert saved.status_code == 200
             assert int(saved.headers["x-consul-index"]) > 5

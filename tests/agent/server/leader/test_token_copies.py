@@ -251,9 +251,10 @@ def backup_of(server: Running) -> bytes:
     return zlib.compress(b"".join(snapshot.capture(server.cluster.store, as_backup=True)()))
 
 
-async def restore(server: Running, backup: bytes) -> None:
+async def restore(server: Running, backup: bytes, *, reverts_access: bool = False) -> None:
     restore_id = str(uuid.uuid4())
-    await server.write(RestoreChunk(restore_id, 0, backup), RestoreEnd(restore_id, len(backup)))
+    end = RestoreEnd(restore_id, len(backup), reverts_access=reverts_access)
+    await server.write(RestoreChunk(restore_id, 0, backup), end)
 
 
 async def until_paused(server: Running, words: str) -> None:
@@ -289,7 +290,7 @@ async def test_a_restored_primary_neither_deletes_nor_revives_a_token_until_repl
     async with two_datacenters() as (primary, other):
         backup = backup_of(primary)
         await replace_app_token(primary, other)
-        await restore(primary, backup)
+        await restore(primary, backup, reverts_access=True)
         await until_paused(other, "dc1 went back to an earlier state")
         assert (await may_write(other, LATE, "dc2"), await may_write(other, APP, "dc2")) == (True, False)
         with pytest.raises(PermissionDenied):
@@ -302,7 +303,8 @@ async def test_a_restored_primary_neither_deletes_nor_revives_a_token_until_repl
         assert not await may_write(other, LATE, "dc2")
 
 
-async def test_a_restore_in_a_secondary_without_its_primary_revives_no_revoked_token():
+@pytest.mark.parametrize("reverts_access", [False, True])
+async def test_a_restore_in_a_secondary_without_its_primary_revives_no_revoked_token(reverts_access):
     async with two_datacenters() as (primary, other):
         local = AclToken("local", "44444444-0000-4000-8000-000000000000", grants=Grants(("app",)), is_local=True)
         await other.write(AclSet(local))
@@ -310,9 +312,9 @@ async def test_a_restore_in_a_secondary_without_its_primary_revives_no_revoked_t
         await other.write(AclDelete("token", ("local",)))
         await replace_app_token(primary, other)
         await primary.kill()
-        await restore(other, backup)
+        await restore(other, backup, reverts_access=reverts_access)
         found = [other.cluster.store.acl.token_of(secret) is not None for secret in (APP, LATE, local.secret)]
-        assert found == [False, True, True]
+        assert found == [False, True, reverts_access]
 
 
 async def test_a_promoted_secondary_is_followed_and_restores_its_tokens_like_any_primary(tmp_path):
@@ -336,4 +338,6 @@ async def test_a_promoted_secondary_is_followed_and_restores_its_tokens_like_any
         backup = backup_of(promoted)
         await promoted.write(AclDelete("token", ("app",)))
         await restore(promoted, backup)
+        assert promoted.cluster.store.acl.token_of(APP) is None
+        await restore(promoted, backup, reverts_access=True)
         assert promoted.cluster.store.acl.token_of(APP) is not None
