@@ -470,6 +470,7 @@ class _Builder:
         store.config.index, store.config.kind_index = header.config, dict(header.config_kinds)
         store.intentions = IntentionTable.restored(self._intentions, self._entries, header.intentions)
         store.intentions.label_callers = self._label_callers
+        store.entry_changes.since = store.entry_changes.last = max(header.config, header.intentions)
         store.roots.cluster_id, store.roots.index = header.cluster_id, header.roots
         store.roots.config = header.ca_config
         store.autopilot = header.autopilot

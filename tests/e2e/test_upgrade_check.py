@@ -131,9 +131,9 @@ def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
 
 def test_an_upgrade_that_changes_no_call_needs_no_step(cluster):
     (server,) = cluster.servers
-    server.register("api", 8080, sidecar_port=21000)
     server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto"}})
     server.put("/v1/acl/mode", {"Mode": "warn"})  # without ACLs, a client's backup job would stop working
+    server.register("api", 8080, sidecar_port=21000)
     restart(server, ROOT)
     cluster.wait_ready()
     assert mesh(server, "upgrade", "check").stdout == "This host may be upgraded.\n"

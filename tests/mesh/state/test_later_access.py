@@ -203,3 +203,7 @@ def test_a_policy_stays_if_it_denies_more(saved, running, stays):
     report = restore_report(current, backup)
     assert [entry.body for entry in current.store.config.of_kind(RESOURCE)] == expected
     assert report.kept == ("AuthorizationPolicy/default/guard",) * stays
+
+
+def test_a_restored_primary_serves_an_index_for_which_a_new_secondary_can_wait():
+    assert restore(cluster(), cluster(*rules("web db allow"))).entry_changes.last == 101
