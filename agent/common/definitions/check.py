@@ -8,7 +8,7 @@ import msgspec
 from agent.common.definitions.fields import is_non_empty, reject_tenancy
 from agent.common.parsing.notices import is_lenient, notice
 from agent.common.parsing.strict_json import Fields
-from agent.system.net.addresses import split_address
+from agent.system.net.addresses import LOOPBACK, split_address
 from mesh.errors import InvalidRequest
 from mesh.model.catalog import Service
 from mesh.model.check import INHERITED_HEALTH_PREFIX, NETWORK_CHECK_TYPES, Check, CheckDefinition, CheckStatus
@@ -34,6 +34,8 @@ CHECK_FIELDS = (
 _CONTAINER = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]*")  # Docker's names and IDs
 _UNIT = re.compile(r"[A-Za-z0-9:_.\\@][A-Za-z0-9:_.\\@-]*")  # systemd's names, and no pattern that fits several
 _GRPC_SERVICE_BYTES_MAX = 127
+_PORT_ALONE = re.compile(r":[0-9]+(?:/|$)")
+_URL_WITHOUT_HOST = re.compile(r"^https?://(?:[^/?#]*@)?(?=:[0-9]+(?:[/?#]|$))", re.IGNORECASE)
 
 
 def check_definition(body: object, *, is_named: bool = True) -> CheckDefinition:
@@ -127,14 +129,14 @@ def _check(fields: Fields) -> CheckDefinition:
         service_id=fields.text("ServiceID"),
         notes=fields.text("Notes"),
         status=cast(CheckStatus | Literal[""], fields.text("Status")),
-        http=fields.text("HTTP"),
+        http=_URL_WITHOUT_HOST.sub(rf"\g<0>{LOOPBACK}", fields.text("HTTP")),
         method=fields.text("Method"),
         header=header_fields(fields),
         body=fields.text("Body"),
         disable_redirects=fields.boolean("DisableRedirects"),
         tls_server_name=fields.text("TLSServerName"),
         tls_skip_verify=fields.boolean("TLSSkipVerify"),
-        tcp=fields.text("TCP"),
+        tcp=_with_host(fields.text("TCP")),
         ttl_s=fields.duration_s("TTL"),
         alias_node=fields.text("AliasNode"),
         alias_service=fields.text("AliasService"),
@@ -146,10 +148,10 @@ def _check(fields: Fields) -> CheckDefinition:
         deregister_critical_service_after_s=max(deregister_s, DEREGISTER_AFTER_S_MIN) if deregister_s > 0 else 0.0,
         output_bytes_max=fields.integer("OutputMaxSize"),
         tcp_use_tls=fields.boolean("TCPUseTLS"),
-        udp=fields.text("UDP"),
-        grpc=fields.text("GRPC"),
+        udp=_with_host(fields.text("UDP")),
+        grpc=_with_host(fields.text("GRPC")),
         grpc_use_tls=fields.boolean("GRPCUseTLS"),
-        h2ping=fields.text("H2PING"),
+        h2ping=_with_host(fields.text("H2PING")),
         h2ping_use_tls=fields.boolean("H2PingUseTLS", default=bool(fields.text("H2PING"))),
         script_args=fields.texts("ScriptArgs") or fields.texts("Args"),
         docker_container_id=fields.text("DockerContainerID"),
@@ -157,6 +159,11 @@ def _check(fields: Fields) -> CheckDefinition:
     )
     _validate_check(check)
     return check
+
+
+def _with_host(address: str) -> str:
+    """Return `:port` with this host, as Go dials it. The limits on a check's targets then see the real address."""
+    return LOOPBACK + address if _PORT_ALONE.match(address) else address
 
 
 def header_fields(fields: Fields) -> dict[str, tuple[str, ...]]:
@@ -205,7 +212,7 @@ def _validate_check(check: CheckDefinition) -> None:
 
 
 def _validate_target(check: CheckDefinition) -> None:
-    if check.http and not check.http.startswith(("http://", "https://")):
+    if check.http and not check.http.lower().startswith(("http://", "https://")):
         raise InvalidRequest(f"HTTP {without_password(check.http)!r} is not an http or https URL")
     grpc, _, grpc_service = check.grpc.partition("/")
     for name, text in (("TCP", check.tcp), ("UDP", check.udp), ("H2PING", check.h2ping), ("GRPC", grpc)):

@@ -9,7 +9,7 @@ import trio
 
 from agent.system.checks.commands import exit_status
 from agent.system.checks.connections import Connector
-from agent.system.checks.http_exchange import exchange
+from agent.system.checks.http_exchange import HttpExchange
 from agent.system.checks.result import CheckResult
 from agent.system.commands import Tail
 from agent.system.net.addresses import split_address
@@ -100,7 +100,9 @@ async def _call(
     )
     stream = await _connect(connector)
     try:
-        response = await exchange(stream, head, data, result)
+        exchange = HttpExchange(stream)
+        response = await exchange.request(head, data)
+        await exchange.read_body(response, result)
     finally:
         await trio.aclose_forcefully(stream)
     match response.status:

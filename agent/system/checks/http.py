@@ -1,6 +1,7 @@
 """The http check: a request on a new connection, following redirects."""
 
 import base64
+import contextlib
 import functools
 import http
 import ssl
@@ -10,7 +11,7 @@ import msgspec
 import trio
 
 from agent.system.checks.connections import Connector
-from agent.system.checks.http_exchange import exchange
+from agent.system.checks.http_exchange import HttpExchange
 from agent.system.checks.result import CheckResult
 from agent.system.commands import Tail
 from agent.system.net.addresses import Address
@@ -25,6 +26,8 @@ from mesh.names import bracketed
 REDIRECTS_MAX = 10  # as in Go's HTTP client
 USER_AGENT = b"Consul Health Check"
 _STATUSES = frozenset(http.HTTPStatus)
+_REDIRECTS = (301, 302, 303, 307, 308)
+_ERRORS = (ProtocolError, ValueError, OSError, ssl.SSLError, trio.BrokenResourceError)
 _PORTS = {"http": 80, "https": 443}
 _SAFE = "/!$&'()*+,;=:@%~-._?[]"  # characters that need no escaping in a path or query
 _FRAMING = HOP_BY_HOP | {b"host", b"expect", b"trailer"}  # the codec decides on these
@@ -72,22 +75,30 @@ def target_of(url: str) -> Target:
     )
 
 
-async def run_http(definition: CheckDefinition, connector: Connector, *, output_bytes_max: int) -> CheckResult:
-    """Run an http check: 2xx is passing, 429 is warning, and others are critical. The caller sets the timeout."""
+async def run_http(
+    definition: CheckDefinition, connector: Connector, *, output_bytes_max: int, timeout_s: float
+) -> CheckResult:
+    """Run an http check: 2xx is passing, 429 is warning, and others are critical.
+
+    As in Consul, the status alone decides. A body that is incomplete, malformed or endless only shortens the output.
+    """
     method, url = definition.http_method, without_password(definition.http)
+    body = Tail(output_bytes_max)
     try:
-        status, body = await _follow(definition, connector, output_bytes_max)
-    except (ProtocolError, ValueError, OSError, ssl.SSLError, trio.BrokenResourceError) as error:
+        status = await _follow(definition, connector, body, trio.current_time() + timeout_s)
+    except trio.TooSlowError:
+        return CheckResult("critical", f"{method} {url}: no answer within {timeout_s:g} s")
+    except _ERRORS as error:
         return CheckResult("critical", f'{method} "{url}": {short_reason(error)}')
     phrase = f" {http.HTTPStatus(status).phrase}" if status in _STATUSES else ""
-    output = f"HTTP {method} {url}: {status}{phrase} Output: {body}"
+    output = f"HTTP {method} {url}: {status}{phrase} Output: {body.text}"
     if 200 <= status <= 299:
         return CheckResult("passing", output)
     return CheckResult("warning" if status == 429 else "critical", output)
 
 
-async def _follow(definition: CheckDefinition, connector: Connector, output_bytes_max: int) -> tuple[int, str]:
-    """Send the request, follow redirects, and return the final status and body."""
+async def _follow(definition: CheckDefinition, connector: Connector, output: Tail, deadline: float) -> int:
+    """Send the request, follow redirects, and return the final status. Raises trio.TooSlowError if there is none."""
     method, body, url = definition.http_method, definition.body.encode(), definition.http
     headers = _headers(definition)
     first = target = target_of(url)
@@ -107,16 +118,20 @@ async def _follow(definition: CheckDefinition, connector: Connector, output_byte
             sent,
             len(body) if body or method in ("POST", "PUT", "PATCH") else None,
         )
-        output = Tail(output_bytes_max)
-        stream = await connector.connect(target.address, tls=definition if target.encrypted else None)
+        head.hop_lines = (b"connection: close",)  # a server that sends no length ends its body by closing
+        with trio.fail_at(deadline):
+            stream = await connector.connect(target.address, tls=definition if target.encrypted else None)
         try:
-            response = await exchange(stream, head, body, output)
+            exchange = HttpExchange(stream)
+            with trio.fail_at(deadline):
+                response = await exchange.request(head, body)
+            if definition.disable_redirects or response.status not in _REDIRECTS or not response.location:
+                with trio.move_on_at(deadline), contextlib.suppress(*_ERRORS):
+                    await exchange.read_body(response, output)
+                return response.status
         finally:
             await trio.aclose_forcefully(stream)
-        location = next((value for name, value in response.headers if name == b"location"), b"")
-        if definition.disable_redirects or response.status not in (301, 302, 303, 307, 308) or not location:
-            return response.status, output.text
-        url = urljoin(url, location.decode("latin-1"))
+        url = urljoin(url, response.location.decode("latin-1"))
         target = target_of(url)
         if response.status < 307 and method != "HEAD":
             method, body = "GET", b""

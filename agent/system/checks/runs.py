@@ -12,7 +12,6 @@ from agent.system.checks.result import CheckResult
 from agent.system.checks.sockets import run_tcp, run_udp
 from agent.system.net.external_tls import external_context
 from mesh.model.check import CheckDefinition
-from mesh.model.urls import without_password
 
 Http2Run = Callable[[CheckDefinition, Connector], Awaitable[CheckResult]]
 
@@ -51,13 +50,14 @@ class CheckRuns:
             case "udp":
                 return await run_udp(definition, self._connector)
         timeout_s = definition.timeout_s or (COMMAND_TIMEOUT_S if definition.type == "docker" else TIMEOUT_S)
+        connector = self._connector if guard is None else self._connector.guarded(guard)
+        if new_socket is not None and definition.type != "docker":
+            connector = connector.inside(new_socket)
+        if definition.type == "http":  # it may have a result although its time has run out
+            return await run_http(definition, connector, output_bytes_max=output_bytes_max, timeout_s=timeout_s)
         with trio.move_on_after(timeout_s):
-            connector = self._connector if guard is None else self._connector.guarded(guard)
-            if new_socket is not None and definition.type != "docker":
-                connector = connector.inside(new_socket)
             return await self._run(definition, connector, output_bytes_max)
         what = {
-            "http": f"{definition.http_method} {without_password(definition.http)}",
             "tcp": f"TCP connect {definition.tcp}",
             "grpc": f"gRPC {definition.grpc}",
             "h2ping": f"HTTP2 ping {definition.h2ping}",
@@ -67,8 +67,6 @@ class CheckRuns:
 
     async def _run(self, definition: CheckDefinition, connector: Connector, output_bytes_max: int) -> CheckResult:
         match definition.type:
-            case "http":
-                return await run_http(definition, connector, output_bytes_max=output_bytes_max)
             case "tcp":
                 return await run_tcp(definition, connector)
             case "docker":

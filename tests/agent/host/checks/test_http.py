@@ -157,8 +157,8 @@ async def test_a_redirect_leads_to_no_other_scheme(location: str) -> None:
     assert "is not an http or https URL" in output
 
 
-@pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n\r\n123"])
-async def test_an_unfinished_response_is_critical_at_the_timeout(answer: bytes) -> None:
+@pytest.mark.parametrize("answer", [b"", b"HTTP/1.1 200 OK\r\nContent-Length: 9\r\n"])
+async def test_an_unfinished_head_is_critical_at_the_timeout(answer: bytes) -> None:
     async def stall(stream: trio.SocketStream) -> None:
         await stream.send_all(answer)
         await trio.sleep_forever()
