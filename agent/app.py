@@ -494,6 +494,11 @@ class Agent:
 
     def _make_host(self) -> Host:
         cluster = self._cluster
+        own_tls = None
+        if self._config.enable_agent_tls_for_checks:
+            from agent.host.checks.agent_tls import agent_tls
+
+            own_tls = partial(agent_tls, cluster.port, self._config.identity_folder)
         host = Host(
             self._config,
             self._runtime,
@@ -511,6 +516,7 @@ class Agent:
             lag_s=cluster.lag_s,
             host_token=cluster.host_token,
             gossip=cluster.gossip,
+            agent_tls=own_tls,
         )
         cluster.subscribe(host.handle_event)
         cluster.settle = host.propagation.settle

@@ -8,6 +8,7 @@ from collections.abc import Awaitable, Callable, Set
 from functools import cached_property, partial
 from ipaddress import ip_address
 from pathlib import Path
+from typing import TYPE_CHECKING
 
 import msgspec
 import trio
@@ -87,6 +88,9 @@ from mesh.proxy.sync_status import ProxySync, SyncState, with_roots
 from mesh.proxyconfig.endpoints import locality_of
 from mesh.resources.names import meta_namespace
 
+if TYPE_CHECKING:
+    from agent.host.checks.agent_tls import AgentTls
+
 _LOG = logging.getLogger("mesh.agent")
 
 FLUSH_TIMEOUT_S = 1.0
@@ -159,6 +163,7 @@ class Host:
         lag_s: Callable[[], float],
         host_token: HostToken,
         gossip: Gossip,
+        agent_tls: "Callable[[], AgentTls] | None" = None,
     ) -> None:
         self._host_token = host_token
         self._config = config
@@ -184,6 +189,7 @@ class Host:
             agent_ports=_agent_ports(config),
             has_netns_broker=bool(config.netns_broker),
             recorded_ports=self.records.ports,
+            checks_use_agent_tls=agent_tls is not None,
         )
         self.owners = ProxyOwners(self.state, data_dir)
         self.external = ExternalProxies(self.owners)
@@ -203,6 +209,7 @@ class Host:
             forbidden_networks=config.forbidden_check_networks,
             broker=self._broker,
             acls_enforced=acls_enforced,
+            agent_tls=agent_tls,
         )
         self._synchronizer = self._make_synchronizer(backend, cluster_size)
         self._tag_overrides = TagOverrides(self.state, backend, self._synchronizer.tags_changed)

@@ -82,6 +82,12 @@ class CheckDefinition(msgspec.Struct, frozen=True, gc=False):
         return self.method.upper() or "GET"
 
     @property
+    def uses_tls(self) -> bool:
+        """True if the check connects to its target with TLS."""
+        flags = {"tcp": self.tcp_use_tls, "grpc": self.grpc_use_tls, "h2ping": self.h2ping_use_tls}
+        return flags.get(self.type, self.http.lower().startswith("https://"))
+
+    @property
     def type(self) -> str:
         """Consul's name for the type of the check, such as `http`, `tcp` or `ttl`.
 

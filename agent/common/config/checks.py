@@ -210,7 +210,7 @@ def _check_ports(given: RawSettings, config: AgentConfig) -> None:
         ("sidecar", ports.sidecar_min_port, ports.sidecar_max_port),
         ("expose", ports.expose_min_port, ports.expose_max_port),
     ):
-        if low > high:
+        if low > high > 0:
             raise given.error(f"ports.{name}_min_port", f"must not be greater than ports.{name}_max_port")
     binds = [(name, bind) for name in _LISTENERS if name != "grpc_tls" for bind in config.client_binds(name)]
     used: list[tuple[str, str, int]] = [(name, *bind) for name, bind in binds if not bind[0].startswith(UNIX_PREFIX)]

@@ -10,11 +10,11 @@ from agent.common.config.documents import Document, Keys, Origin, indentation_hi
 from agent.common.config.flags import FLAGS
 from agent.common.config.key_types import Key
 from agent.common.config.keys import KEYS
-from agent.common.config.unsupported import unsupported_message
+from agent.common.config.unsupported import IGNORED, unsupported_message
 from agent.common.config.values import PORT_OFF, RawDefinition
 from agent.common.parsing.notices import is_lenient, notice, reject_or_warn
 from agent.common.parsing.redaction import redacted
-from agent.common.parsing.strict_json import MalformedJson, missing_unit, parse_duration_s, to_lenient
+from agent.common.parsing.strict_json import MalformedJson, is_zero_value, missing_unit, parse_duration_s, to_lenient
 from mesh.errors import ConfigError
 
 _SECTIONS = frozenset(key[:end] for key in KEYS for end in range(len(key)) if key[end] == ".")
@@ -102,6 +102,10 @@ class RawSettings(msgspec.Struct):
                 self._flatten(section, f"{key}.", origin.document, origin.keys)
         elif key in KEYS:
             self._merge(key, value, origin)
+        elif key in IGNORED:
+            notice(f"{origin}: has no effect: {IGNORED[key]}")
+        elif unsupported_message(key) and (value == [] or is_zero_value(value)):  # templates write every key
+            notice(f"{origin}: has no effect: Mesh accepts this key only while it is empty or false")
         else:
             raise ConfigError(f"{origin}: {unsupported_message(key) or f'unknown key{_suggestion(key, prefix)}'}")
 
@@ -214,9 +218,13 @@ def _definition(body: object, origin: Origin | str, index: int | None = None) ->
 
 
 def _check_allowed(key: Key, value: object, origin: Origin | str) -> object:
-    if key.only is not None and value != key.only:
-        raise ConfigError(f"{origin}: only {str(key.only).lower()} is supported; set that value or remove the key")
-    return value
+    if key.only is None or value == key.only:
+        return value
+    only = str(key.only).lower()
+    if not key.is_harmless:
+        raise ConfigError(f"{origin}: only {only} is supported; set that value or remove the key")
+    notice(f"{origin}: has no effect: Mesh always acts as with {only}")
+    return key.only
 
 
 def _in_range(key: Key, number: float, origin: Origin | str) -> float:

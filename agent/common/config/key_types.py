@@ -35,3 +35,4 @@ class Key(msgspec.Struct, frozen=True):
     high: float = 2**31 - 1
     only: object = None  # the only supported value, if there is just one
     negative_as: int | None = None  # the value for "unlimited", if Consul treats every negative number as that
+    is_harmless: bool = False  # another value than `only` affects neither access nor routing, and gets a warning

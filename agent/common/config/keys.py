@@ -15,15 +15,10 @@ def _port(name: str, *, help: str, low: int = -1) -> Key:
     return Key("port", help, f"ports.{name}", low, 65535)
 
 
-# Consul's switches for which Mesh supports only one value. A file that sets that value is accepted.
+# Consul's switches for which Mesh supports only one value. The other one gets a warning.
 _SWITCHES = (
-    (
-        "connect.enable_mesh_gateway_wan_federation",
-        False,
-        "Federation through mesh gateways is not supported; servers connect directly.",
-    ),
+    ("disable_host_node_id", True, "Node IDs are never derived from the host's hardware."),
     ("disable_http_unprintable_char_filter", False, "URL paths with unprintable characters are always rejected."),
-    ("enable_agent_tls_for_checks", False, "Health checks never present the agent's certificate."),
     ("enable_debug", False, "Profiling endpoints are not available."),
     ("http_config.use_cache", True, "The `?cached` query parameter is always supported."),
     ("rpc.enable_streaming", True, "Servers always stream changes to agents."),
@@ -78,12 +73,13 @@ KEYS_OF_TLS = {
 OLD_TLS_NAMES = {
     **{name: f"defaults.{name}" for name in ("ca_file", "ca_path", "cert_file", "key_file")},
     **{name: f"defaults.{name}" for name in ("verify_incoming", "verify_outgoing", "verify_server_hostname")},
+    **{name: f"defaults.{name}" for name in ("tls_cipher_suites", "tls_min_version")},
     "verify_incoming_https": "https.verify_incoming",
     "verify_incoming_rpc": "internal_rpc.verify_incoming",
 }
 
 KEYS: dict[str, Key] = {
-    **{name: Key("boolean", meaning, only=value) for name, value, meaning in _SWITCHES},
+    **{name: Key("boolean", meaning, only=value, is_harmless=True) for name, value, meaning in _SWITCHES},
     **gossip_keys("gossip_lan"),
     **gossip_keys("gossip_wan"),
     "acl_datacenter": Key(
@@ -266,6 +262,9 @@ KEYS: dict[str, Key] = {
         "names. Other paths are rejected.",
         "certificate_dirs",
     ),
+    "connect.enable_mesh_gateway_wan_federation": Key(
+        "boolean", "Federation through mesh gateways is not supported; servers connect directly.", only=False
+    ),
     "connect.enabled": Key("boolean", "Must be true: the service mesh cannot be disabled."),
     "connect.test_ca_leaf_root_change_spread": Key(
         "duration", "Period over which service certificates are renewed after a root CA change.", "root_change_spread_s"
@@ -302,7 +301,6 @@ KEYS: dict[str, Key] = {
     "disable_keyring_file": Key(
         "boolean", "Do not save the gossip keyring to disk. Rotated keys are lost on restart.", "disable_keyring_file"
     ),
-    "disable_host_node_id": Key("boolean", "Node IDs are never derived from the host's hardware.", only=True),
     "disable_remote_exec": Key(
         "boolean",
         "Ignore `mesh exec`. If false, anyone who can reach any agent's HTTP API can run commands on this host.",
@@ -364,6 +362,11 @@ KEYS: dict[str, Key] = {
         "dns.use_cache",
     ),
     "domain": Key("text", "Domain that the DNS interface serves.", "dns.domain"),
+    "enable_agent_tls_for_checks": Key(
+        "boolean",
+        "Health checks with TLS [present the agent's certificate](../how-to/health-checks.md#client-certificates).",
+        "enable_agent_tls_for_checks",
+    ),
     "enable_drain_probe": Key(
         "boolean",
         "Let anyone who can reach the probe port drain this host's services with `GET /drain`, until a restart.",
@@ -505,8 +508,12 @@ KEYS: dict[str, Key] = {
     ),
     "pid_file": Key("text", "File that holds the agent's process ID while it runs.", "pid_file"),
     "ports.dns": _port("dns", help="DNS port (UDP and TCP); -1 disables it."),
-    "ports.expose_max_port": _port("expose_max_port", low=1, help="Highest port for checks exposed by sidecars."),
-    "ports.expose_min_port": _port("expose_min_port", low=1, help="Lowest port for checks exposed by sidecars."),
+    "ports.expose_max_port": Key(
+        "integer", "Highest port for checks exposed by sidecars; 0 exposes none.", "ports.expose_max_port", 0, 65535
+    ),
+    "ports.expose_min_port": Key(
+        "integer", "Lowest port for checks exposed by sidecars; 0 exposes none.", "ports.expose_min_port", 0, 65535
+    ),
     "ports.grpc": _port("grpc", help="Port for plaintext [xDS](envoy.md#xds-ports); -1 disables it."),
     "ports.grpc_tls": _port(
         "grpc_tls",

@@ -15,7 +15,7 @@ from agent.common.config.documents import FORMATS
 from agent.common.config.flags import FLAGS
 from agent.common.config.key_types import Key
 from agent.common.config.keys import KEYS
-from agent.common.config.unsupported import ENTERPRISE, NOT_SUPPORTED_YET
+from agent.common.config.unsupported import ENTERPRISE, IGNORED, NOT_SUPPORTED_YET
 from agent.common.config.values import AgentConfig
 from mesh.model.duration import format_duration
 
@@ -172,7 +172,7 @@ def _differences(rows: list[_Row], base: str, base_rows: list[_Row]) -> Iterator
 
 def _default(key: Key) -> str:
     if key.only is not None:
-        return f"only `{str(key.only).lower()}`"
+        return f"{'always' if key.is_harmless else 'only'} `{str(key.only).lower()}`"
     if not key.attribute:
         return ""
     value = attrgetter(key.attribute)(AgentConfig(node_name=""))
@@ -185,8 +185,14 @@ def _default(key: Key) -> str:
 
 
 def _unsupported_sections() -> Iterator[str]:
+    yield "\n## Ignored Consul keys\n"
+    yield "These keys affect neither access nor routing. The agent and `mesh validate` accept each with a warning."
+    by_reason: dict[str, list[str]] = {}
+    for name, reason in sorted(IGNORED.items()):
+        by_reason.setdefault(reason, []).append(f"`{name}`")
+    yield from _table(("Keys", "No effect, because"), ((", ".join(names), why) for why, names in by_reason.items()))
     yield "\n## Unsupported Consul keys\n"
-    yield "An agent rejects these keys at start and names them in the error, so that none is silently ignored.\n"
+    yield "These keys affect access or routing. An agent rejects them at start, unless they are empty or `false`.\n"
     for title, names in (("Not supported yet", NOT_SUPPORTED_YET), ("Consul Enterprise only", ENTERPRISE)):
         # One key per line, to avoid merge conflicts.
         yield f"{title}:\n" + ",\n".join(f"`{name}`" for name in sorted(names)) + ".\n"

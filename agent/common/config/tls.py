@@ -16,6 +16,7 @@ TLS_VERSIONS: Mapping[str, ssl.TLSVersion] = {
     "TLSv1_2": ssl.TLSVersion.TLSv1_2,
     "TLSv1_3": ssl.TLSVersion.TLSv1_3,
 }
+_OLD_VERSIONS: Mapping[object, str] = {"tls12": "TLSv1_2", "tls13": "TLSv1_3"}  # only under the legacy key
 _CIPHERS = {
     "CHACHA20_POLY1305_SHA256": "CHACHA20-POLY1305",
     "AES_128_GCM_SHA256": "AES128-GCM-SHA256",
@@ -39,6 +40,8 @@ def inherit_defaults(given: RawSettings) -> None:
     default is true or an `internal_rpc` key is set. They apply to `grpc` only if one of its keys or its port is set,
     so that a certificate for HTTPS does not open another port.
     """
+    if (version := given.values.get("tls_min_version")) in _OLD_VERSIONS:
+        given.values["tls_min_version"] = _OLD_VERSIONS[version]
     for old, place in OLD_TLS_NAMES.items():
         if old in given.values:
             _inherit(given, old, f"tls.{place}")

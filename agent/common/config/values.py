@@ -291,6 +291,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     sets_proxy_drain_time: bool = False  # otherwise an upgrade closes no connection
     sets_metrics_port: bool = False  # otherwise the cluster's setting applies
     write_networks: tuple[IpNetwork, ...] = ()  # networks allowed to write; empty: all
+    enable_agent_tls_for_checks: bool = False
     forbidden_check_networks: tuple[IpNetwork, ...] = ()  # off limits to checks registered through the API
     unix_sockets: UnixSockets = UnixSockets()
     pid_file: str = ""

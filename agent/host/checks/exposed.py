@@ -29,7 +29,8 @@ class ExposedChecks:
         """
         self._is_used = is_used
         self._host = host
-        self._range = range(ports[0], ports[1] + 1)
+        self._range = range(ports[0], ports[1] + 1) if all(ports) else range(0)
+        self._limits = ports
         self._ports: dict[str, int] = {}
         self._left_out: set[str] = set()  # checks without a port, so that each is logged only once
 
@@ -59,8 +60,7 @@ class ExposedChecks:
                     _LOG.error(
                         "check %s does not go through its sidecar: none of the ports %d to %d is left (ports.expose_*)",
                         definition.check_id,
-                        self._range[0],
-                        self._range[-1],
+                        *self._limits,
                     )
                 continue
             self._ports[key] = port

@@ -6,7 +6,7 @@ import math
 import random
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from functools import partial
-from typing import NoReturn
+from typing import TYPE_CHECKING, NoReturn
 
 import trio
 
@@ -33,6 +33,9 @@ from mesh.health import AliasResult, Thresholds
 from mesh.model.check import DEFAULT_CHECK_SUFFIX, CheckCause, CheckDefinition, CheckStatus
 from mesh.names import fold
 from mesh.proxyconfig.inputs import ExposedCheck
+
+if TYPE_CHECKING:
+    from agent.host.checks.agent_tls import AgentTls
 
 # Consul starts a check at a random point in its interval. Here the first run comes within this time, so that a new
 # service is not critical for a whole interval. Until it passes, the check repeats at this pace for one interval,
@@ -73,13 +76,15 @@ class CheckRunner:
         forbidden_networks: Sequence[IpNetwork] = (),
         acls_enforced: Callable[[], bool] = bool,
         broker: BrokerClient | None = None,
+        agent_tls: "Callable[[], AgentTls] | None" = None,
     ) -> None:
         """Create the runner. `backend` is used to read the health of other nodes, for alias checks.
 
         Checks that use their service's sidecar connect to `expose_host`, on a port in the inclusive range
         `expose_ports`. Checks registered through the API may not connect to `forbidden_networks`. While
         `acls_enforced()` returns True, checks cannot connect to the ports of other services' sidecars. `broker`
-        provides the sockets for the checks of a service whose sidecar is in another network namespace.
+        provides the sockets for the checks of a service whose sidecar is in another network namespace. `agent_tls`
+        returns the agent's current certificate, if checks present it.
         """
         self._broker = broker
         self._state = state
@@ -96,6 +101,9 @@ class CheckRunner:
         self._changed = trio.Event()
         self._limiter = trio.CapacityLimiter(RUNS_MAX)
         self._starts = trio.CapacityLimiter(STARTS_MAX)
+        self._forbidden_networks = forbidden_networks
+        self._agent_tls = agent_tls
+        self._tls: AgentTls | None = None  # that the next two use
         self._runs = CheckRuns()
         self._confined = CheckRuns(forbidden_networks)  # for checks registered through the API
         self._exposed = ExposedChecks(expose_host, expose_ports, state.tenants.is_used)
@@ -340,13 +348,21 @@ class CheckRunner:
         if not namespace and self._passes_without_probe(definition):
             return CheckResult("passing", f"{definition.tcp} has a listener")
         sockets = NamespaceSockets(self._broker, namespace)
-        result = await (self._runs if self._state.is_operators(definition) else self._confined).run(
+        result = await self._runs_for(definition).run(
             self._exposed.rerouted(definition),
             output_bytes_max=self._state.output_bytes_max(definition),
             guard=self.confinement.guard(definition),
             new_socket=sockets.open if namespace else None,
         )
         return None if sockets.has_broker_failed else result
+
+    def _runs_for(self, definition: CheckDefinition) -> CheckRuns:
+        """Return the executor of a check. It caches its TLS contexts, so a new certificate needs a new one."""
+        if self._agent_tls is not None and (tls := self._agent_tls()) != self._tls:
+            self._tls = tls
+            self._runs = CheckRuns((), tls.new_context)
+            self._confined = CheckRuns(self._forbidden_networks, tls.new_context)
+        return self._runs if self._state.is_operators(definition) else self._confined
 
     def _passes_without_probe(self, definition: CheckDefinition) -> bool:
         """Return whether this is the default check of `mesh service add`, and the kernel lists its listener.

@@ -103,6 +103,7 @@ class LocalState:
         agent_ports: Iterable[int] = (),
         has_netns_broker: bool = False,
         recorded_ports: Callable[[], set[int]] = set,
+        checks_use_agent_tls: bool = False,
     ) -> None:
         """Create an empty state. Nothing is stored if `data_dir` is None.
 
@@ -123,6 +124,7 @@ class LocalState:
         self._script_sources = script_sources
         self._file_token = file_token
         self._has_netns_broker = has_netns_broker
+        self._checks_use_agent_tls = checks_use_agent_tls
         self.discards_output = False  # `discard_check_output`
         self._services: dict[str, ServiceEntry] = {}
         self._checks: dict[str, CheckEntry] = {}
@@ -797,6 +799,8 @@ class LocalState:
         self, definition: CheckDefinition, service: Service | None, source: Source, *, with_service: bool
     ) -> CheckEntry:
         row = check_row(definition, node=self._node_name, service=service, status=definition.status or "critical")
+        if self._checks_use_agent_tls and definition.uses_tls:
+            row = replace(row, is_repeatable=False)  # no worker gets the agent's key
         earlier = self._checks.get(fold(definition.check_id))
         # Re-registering a service must not flap its health. A separately registered check may set a new status.
         if earlier is not None and (with_service or not definition.status):

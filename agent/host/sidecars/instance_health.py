@@ -198,7 +198,7 @@ class InstanceHealth:
         state, sidecar = self._state, self._observed.added_to(instance.sidecar)
         rows = sorted((*instance.own, *instance.mirrored), key=lambda row: row.check_id)
         unproven = {row.check_id for row in rows if not state.is_proven(row.check_id)}
-        network = {row.check_id for row in rows if row.type in NETWORK_CHECK_TYPES}
+        network = {row.check_id for row in rows if row.type in NETWORK_CHECK_TYPES and row.is_repeatable}
         definitions = ((row, state.definition(row.check_id)) for row in rows if row.check_id in network)
         repeated = (
             self._confinement.repeated(row, definition)

@@ -55,7 +55,6 @@ def test_a_path_enables_hourly_backups(tmp_path):
         ({"local_storage": {"path": "backups"}}, True, "not an absolute path"),
         (STORAGE | {"snapshot": {"interval": "0s"}}, True, "interval"),
         (STORAGE | {"snapshot": {"retain": -1}}, True, "retain"),
-        ({"aws_storage": {"s3_bucket": "b"}}, True, "aws_storage.*not supported"),
     ],
 )
 def test_settings_that_would_not_take_effect_are_rejected(tmp_path, section, server, reason):

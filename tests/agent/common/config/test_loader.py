@@ -9,13 +9,15 @@ from hypothesis import strategies as st
 from agent.common.config import FLAGS, KEYS, PORT_OFF, AgentConfig, load
 from agent.common.config.advertise import advertised_address
 from agent.common.config.checks import meta_problem
-from agent.common.config.unsupported import ENTERPRISE, NOT_SUPPORTED_YET
+from agent.common.config.unsupported import ENTERPRISE, IGNORED, NOT_SUPPORTED_YET
 from agent.common.config.values import RpcTls, TlsListener
 from agent.common.definitions import configured_checks, configured_services
 from agent.common.parsing.notices import collect_warnings
+from agent.host.checks.exposed import ExposedChecks
 from agent.host.host import own_node
 from agent.system.logs.targets import LogFile
 from mesh.errors import ConfigError
+from mesh.model.check import CheckDefinition
 
 
 def loaded(tree: object, tmp_path: Path, **flags: object) -> AgentConfig:
@@ -327,8 +329,8 @@ def test_bootstrap_means_one_expected_server(tmp_path: Path) -> None:
          "agent.json:1: unix_sockets.mode: 'rw' is not an octal file mode such as 0660"),
         ({"http_config": {"allow_write_http_from": ["x"]}}, "agent.json:1: http_config.allow_write_http_from: "
          "'x' does not appear to be an IPv4 or IPv6 network; use CIDR notation, such as 10.0.0.0/8"),
-        ({"enable_debug": True},
-         "agent.json:1: enable_debug: only false is supported; set that value or remove the key"),
+        ({"enable_central_service_config": False},
+         "agent.json:1: enable_central_service_config: only true is supported; set that value or remove the key"),
         ({"raft_protocol": 2}, "agent.json:1: raft_protocol: only 3 is supported; set that value or remove the key"),
         ([], "agent.json: not a JSON object"),
     ],
@@ -414,8 +416,41 @@ def test_the_web_ui_path_cannot_overlap_the_api(tmp_path: Path, text: str) -> No
     assert "must be a path of letters" in refusal({"ui_config": {"content_path": text}}, tmp_path)
 
 
+@pytest.mark.parametrize(
+    ("key", "value"),
+    [
+        *((key, "hush") for key in IGNORED),
+        ("raft_logstore", {"backend": "wal"}),
+        ("enable_debug", True),
+        ("disable_host_node_id", False),
+        ("auto_config", {"enabled": False}),
+        ("primary_gateways", []),
+        ("segment", ""),
+    ],
+)
+def test_a_key_that_affects_neither_access_nor_routing_only_gets_a_warning(tmp_path: Path, key: str, value) -> None:
+    *sections, name = key.split(".", 1 if key.startswith("telemetry") else -1)
+    tree = {name: value}
+    for section in reversed(sections):
+        tree = {section: tree}
+    with collect_warnings(lenient=False) as warnings:
+        config = loaded(tree, tmp_path)
+    assert config == loaded({}, tmp_path)
+    (warning,) = warnings
+    assert f"agent.json:1: {key}: has no effect: " in warning
+    assert "hush" not in warning
+
+
+def test_the_legacy_keys_of_tls_versions_and_ciphers_apply(tmp_path: Path) -> None:
+    assert loaded({"tls_min_version": "tls13"}, tmp_path).tls_https.tls_min_version == "TLSv1_3"
+    suite = "TLS_ECDHE_RSA_WITH_AES_128_GCM_SHA256"
+    assert loaded({"tls_cipher_suites": suite}, tmp_path).tls_https.tls_cipher_suites == suite
+    assert "is not one of" in refusal({"tls_min_version": "tls10"}, tmp_path)
+
+
 def test_no_key_is_both_supported_and_unsupported_and_every_flag_sets_a_key() -> None:
     assert not (NOT_SUPPORTED_YET | ENTERPRISE) & set(KEYS)
+    assert not IGNORED.keys() & (NOT_SUPPORTED_YET | ENTERPRISE | set(KEYS))
     assert not [flag.name for flag in FLAGS if flag.key not in KEYS]
 
 
@@ -487,3 +522,9 @@ def test_legacy_acl_keys_never_leave_the_api_open_in_silence(tmp_path: Path) -> 
 def test_lookups_are_cached_unless_the_configuration_turns_that_off(tmp_path, given, expected):
     dns = loaded({} if given is None else {"dns_config": {"use_cache": given}}, tmp_path).dns
     assert (dns.use_cache, dns.sets_use_cache) == expected
+
+
+def test_the_ports_for_exposed_checks_may_be_zero(tmp_path: Path) -> None:
+    ports = loaded({"ports": {"expose_min_port": 0, "expose_max_port": 0}}, tmp_path).ports
+    exposed = ExposedChecks("127.0.0.1", (ports.expose_min_port, ports.expose_max_port))
+    assert exposed.expose({"api"}, [CheckDefinition(check_id="c", service_id="api", http="http://app/")]) == {}

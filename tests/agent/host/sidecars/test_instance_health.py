@@ -32,8 +32,8 @@ TTL = {"TTL": "1h"}
 class Host:
     """A local state whose checks run only if a test starts `runner`."""
 
-    def __init__(self, **options):
-        self.state = LocalState("n1", Runtime(seed=1))
+    def __init__(self, *, checks_use_agent_tls=False, **options):
+        self.state = LocalState("n1", Runtime(seed=1), checks_use_agent_tls=checks_use_agent_tls)
         self.runner = CheckRunner(self.state, MemoryBackend(), Runtime(seed=1), node_name="n1", **options)
         owners = ProxyOwners(self.state, None)
         observed = ObservedMeta(self.state, ExternalProxies(owners))
@@ -183,3 +183,22 @@ async def test_a_worker_loses_an_address_as_soon_as_another_service_has_it(nurse
     assert host.own().checks[0].allowed == (("127.0.0.1", own_port),)
     is_enforced = False
     assert host.own().checks[0].allowed is None
+
+
+@pytest.mark.parametrize("uses_agent_tls", [True, False])
+@pytest.mark.parametrize(
+    "check",
+    [
+        {"HTTP": "https://127.0.0.1:8008/"},
+        {"TCP": "127.0.0.1:8008", "TCPUseTLS": True},
+        {"GRPC": "127.0.0.1:8008", "GRPCUseTLS": True},
+        {"H2PING": "127.0.0.1:8008"},
+    ],
+)
+async def test_no_worker_repeats_a_check_that_presents_the_agents_certificate(check, uses_agent_tls):
+    host = Host(checks_use_agent_tls=uses_agent_tls)
+    await host.register(ROLE, check | {"Interval": "1s"})
+    host.report("c1", "critical")
+    own = host.own()
+    assert [one.definition.check_id for one in own.checks] == (["c0"] if uses_agent_tls else ["c0", "c1"])
+    assert own.is_repeatable == own.others_pass == (not uses_agent_tls)

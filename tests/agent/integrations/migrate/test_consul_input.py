@@ -36,7 +36,7 @@ def check_config(path):
 
 @pytest.mark.parametrize(("mark", "newline"), [("", "\n"), ("\ufeff", "\r\n")])
 def test_every_unsupported_key_is_reported_with_its_line(tmp_path, mark, newline):
-    lines = ["server = true", 'license_path = "/l"', "telemetry {", '  circonus_api_token = "hush"', "}", "srever = 1"]
+    lines = ["server = true", 'partition = "a"', "auto_encrypt {", '  dns_san = ["hush"]', "}", "srever = 1"]
     (tmp_path / "consul.hcl").write_bytes((mark + newline.join(lines)).encode())
     status, output = check_config(tmp_path)
     assert status == 2
