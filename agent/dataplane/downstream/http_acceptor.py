@@ -109,6 +109,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, InstanceSource, Limits, Tunnels):
         self._filters: Filters = ()
         self._final_filters: dict[Route | None, Filters] = {}  # built at a route's first request
         self._has_final_filters = False
+        self._routes_by_request_id = False
         self._headers = RequestHeaders(tls, stats)
         self._path_policy = DEFAULT_POLICY
         self._checks = VerbatimChecks(DEFAULT_POLICY, keeps_paths=False, reads_requests=True, is_edge=False)
@@ -165,6 +166,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, InstanceSource, Limits, Tunnels):
             self._provider_added_at = self.reactor.now
         self._callouts = ListenerCallouts(self.reactor, self.router.find, identity.spiffe_id, self._headers)
         self._final_filters, routing = {}, self.router.routing
+        self._routes_by_request_id = routing is not None and routing.reads_request_id
         if config.authorization is not None:
             route_of = routing.route_of if routing is not None and routing.has_logins else None
             self._modules.update(config.authorization, self._callouts, route_of)
@@ -496,6 +498,8 @@ class HttpAcceptor(BaseAcceptor, Acceptor, InstanceSource, Limits, Tunnels):
             own = own or of_edge
         if own is not None:
             return Exchange(caller, self, self.router.local_plan(own), self._loggable(request), now)
+        if self._routes_by_request_id:  # before the filters, because some of them look up the route too
+            request = self._headers.with_request_id(request)
         call = Call(accepted, request, now)
         if self._filters and not run_filters(self._filters, call):
             return self._stopped_exchange(caller, accepted, call, None)

@@ -68,6 +68,12 @@ class RequestHeaders:
             accepted.client_cert = self._tls.client_cert(accepted)
         return self._edit_client_cert(headers, accepted.client_cert)
 
+    def with_request_id(self, request: RequestHead) -> RequestHead:
+        """Return the request with an x-request-id, for routes that match it. Otherwise `apply` adds it later."""
+        if request.header(b"x-request-id") is not None:
+            return request
+        return request.with_headers((*request.headers, (b"x-request-id", self._stats.tracer.routed_request_id())))
+
     def apply(
         self, accepted: HttpAccepted, plan: Plan, request: RequestHead
     ) -> tuple[RequestHead, Plan, TraceContext | None]:

@@ -139,6 +139,7 @@ class Routing:
         self.router = router
         self.has_final_filters = any(route.has_access_checks for route in router.routes)
         self.has_logins = self.has_final_filters and any(route.rule.login for route in router.routes)
+        self.reads_request_id = any(_matches_request_id(route.rule) for route in router.routes)
         self._routed: RequestHead | None = None  # the last request of `route_of`, and its route
         self._route: Route | None = None
         self._find_target: Callable[[str], PooledTarget | None]
@@ -330,6 +331,10 @@ class Routing:
             target = self._find_target(name)
             if target is not None:
                 self._mirrors.start(exchange, target)
+
+
+def _matches_request_id(rule: Rule) -> bool:
+    return any(header.name == "x-request-id" for match in rule.matches for header in match.headers)
 
 
 def _keeps_mesh_timeout(plan: Plan, route: Route) -> bool:

@@ -66,6 +66,11 @@ class RandomDigits:
         last = self.take(12)
         return self._common + last
 
+    def independent_uuid(self) -> bytes:
+        """Return a version 4 UUID that shares no prefix with the one before it."""
+        made = self.take(30)
+        return b"%b-%b-4%b-a%b-%b" % (made[:8], made[8:12], made[12:15], made[15:18], made[18:])
+
 
 def call_status_name(exchange: Exchange) -> str:
     """Return the name of a gRPC call's status, or "" for other requests. A call without one has been cancelled."""
@@ -122,6 +127,10 @@ class Tracer:
     def request_id(self) -> bytes:
         """Return a new version 4 UUID."""
         return self._digits.uuid()
+
+    def routed_request_id(self) -> bytes:
+        """Return a new version 4 UUID by whose digits, also the first, a route can split requests."""
+        return self._digits.independent_uuid()
 
     def chosen_below(self, share: float | None) -> int | None:
         """Convert a sidecar's own `SidecarConfig.trace_sampling` to the `below` argument of `trace`."""
