@@ -670,7 +670,7 @@ class ServerCluster(Cluster):
         if self._config.bootstrap_secure and (keys := self.gossip_keys()):
             self._keys.save(keys)  # every other member gets this file when it joins
         await self.agent_authority.ensure(is_secure=self._config.bootstrap_secure)
-        if not (self.store.agent_tls.required or self._config.external_rpc_address):
+        if not (self.store.agent_tls.required or self.port.given.verify_incoming or self._config.external_rpc_address):
             _LOG.warning(
                 "mTLS is not required between agents: anyone who can reach port %d of a server can read and change "
                 "all data; run `mesh secure` to require it",

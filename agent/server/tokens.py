@@ -157,6 +157,7 @@ class ServerTokens:
 
     def serve(self, backend: ServerBackend) -> None:
         """Register the handlers of token-related RPC calls with the backend."""
+        backend.acl_mode_in_effect = self.resolver.in_effect
         backend.answer(AclCopyCall, self.copies.report)
         backend.answer(AclNewsCall, self._updates.answer)
         backend.answer(FirstTokenCall, lambda call: self.keeper.make_first(call.secret))

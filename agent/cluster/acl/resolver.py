@@ -151,10 +151,13 @@ class ServerResolver:
 
     @property
     def _row(self) -> AclMode:
-        store = self._store
         if self._was_enforced and not self._is_caught_up():  # the rest of the log may delete tokens
             return _NOT_LOADED
-        return store.acl.mode if store.acl.mode.create_index or store.cluster_id else self._first
+        return self.in_effect(self._store.acl.mode)
+
+    def in_effect(self, stored: AclMode) -> AclMode:
+        """Return the stored mode, or the one that the leader of a new cluster is about to store."""
+        return stored if stored.create_index or self._store.cluster_id else self._first
 
     def known(self, secret: str) -> AclAuthorizer | None:
         """Return the token's permissions if this server's own state is enough to resolve it, or else None."""

@@ -143,6 +143,10 @@ class TokenKeeper:
         allow another bootstrap by writing the reset index to the file `acl-bootstrap-reset` in the leader's data
         directory.
         """
+        if self._config.enabled and key_of(ANONYMOUS) not in self._store.acl.rows:  # `run` is writing the first rows
+            await self.begun()
+            if not self._has_begun.is_set():
+                raise NoLeader("the leader has not initialized ACLs yet; try again")
         if self._store.acl.mode.mode == "off":
             raise AclDisabled
         if self._primary:

@@ -74,6 +74,7 @@ from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer, only_in
 from mesh.acl.commands import writer_of
 from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter
 from mesh.gateways.resource_access import depends_on_other_entries
+from mesh.model.acl import AclMode
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet
 from mesh.model.query import (
     GetNodeServices,
@@ -167,6 +168,8 @@ class ServerBackend(RpcBackend):
         self._wan_addresses = wan_addresses
         self.is_closed: Callable[[], bool] = lambda: False
         """Callback that is true if agents must present a certificate."""
+        self.acl_mode_in_effect: Callable[[AclMode], AclMode] = lambda stored: stored
+        """Callback that keeps a new cluster from reporting ACLs as off before its leader has stored the mode."""
         self._handlers: dict[type[Call[object]], _Handler] = {}
         edges = EdgeCollector()
         leader.leadership.subscribe(edges.abandon)
@@ -359,6 +362,8 @@ class ServerBackend(RpcBackend):
         if options.min_index or isinstance(query, ListKv | ListKvKeys):
             self._guard.require_read(authorizer, query)  # deny before blocking, or before reading a large tree
         result = await self._reads.run(query, options, until)
+        if isinstance(result.value, AclMode):
+            result = replace(result, value=self.acl_mode_in_effect(result.value))
         if options.min_index or acl_index != self._guard.acl_index:  # permissions may have changed during the wait
             authorizer = await self._guard.rights(principal, query)
         return await self._guard.seen_in_slices(authorizer, query, result)

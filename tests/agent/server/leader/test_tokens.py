@@ -8,9 +8,10 @@ import trio
 from agent.common.config.acl import Acl, AclTokens
 from agent.server.leader.tokens import LOOK_INTERVAL_S, TokenKeeper
 from agent.server.state.watches import Watches
-from mesh.errors import AclDisabled, PermissionDenied, Refused
+from mesh.errors import AclDisabled, NoLeader, PermissionDenied, Refused
 from mesh.model.acl import GLOBAL_MANAGEMENT, AclMode, AclToken
 from mesh.model.command import AclModeSet, AclSet
+from mesh.model.query import GetAclMode, ReadOptions
 from tests.support.agents.clusters import until, world
 from tests.support.state.state_backend import MemoryBackend, WallClock
 
@@ -86,11 +87,32 @@ async def test_no_caller_can_bootstrap_before_the_initial_management_token_is_st
         await keeper.make_first("")
 
 
+async def test_a_bootstrap_in_a_new_clusters_first_moments_waits_for_the_acl_mode(clock, nursery, autojump_clock):
+    keeper = keeper_of(MemoryBackend(), ON, clock)
+    with pytest.raises(NoLeader, match="has not initialized ACLs yet"):
+        await keeper.make_first("")
+
+    async def begin_late():
+        await trio.sleep(1)
+        await keeper.run()
+
+    nursery.start_soon(begin_late)
+    assert (await keeper.make_first("")).grants.policies == (GLOBAL_MANAGEMENT,)
+
+
+async def test_a_new_cluster_never_reports_its_acls_as_off(monkeypatch):
+    monkeypatch.setattr(TokenKeeper, "run", lambda _keeper: trio.sleep_forever())  # the leader is slow to begin
+    async with world(expect=1) as agents:
+        server = (await agents.start_server("s1", acl=ON)).cluster
+        await until(lambda: server.leadership.is_leader)
+        assert (await server.backend.read(GetAclMode(), ReadOptions())).value.mode == "deny"
+
+
 async def test_a_reset_file_on_the_leader_allows_another_bootstrap(clock, tmp_path):
     backend, reset = MemoryBackend(), tmp_path / "acl-bootstrap-reset"
     keeper = keeper_of(backend, ON, clock, tmp_path)
     with pytest.raises(AclDisabled):
-        await keeper.make_first("")
+        await keeper_of(backend, Acl(), clock).make_first("")
     await settled(backend, ON, clock)
     first = await keeper.make_first("")
     since = backend.fsm.store.acl.bootstrapped_at
