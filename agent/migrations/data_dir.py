@@ -26,6 +26,7 @@ from mesh.model.catalog import MESH_GATEWAY_KIND, Proxy, Service
 from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, CheckDefinition
 from mesh.model.ports import with_parent_ports
 from mesh.names import fold
+from mesh.traffic.proxy_keys import respelled, respelled_upstream
 from mesh.wire import Codec, encode
 from mesh.workloads.lifecycle.instances import InstanceRecord
 
@@ -47,6 +48,7 @@ def migrate_data_dir(config: AgentConfig, node_id: str) -> None:
         Step(1, partial(_leave_mesh_gateways_unmanaged, folder)),
         Step(1, partial(_match_sidecars_to_parents, folder)),
         Step(1, partial(_rename_reserved_checks, folder)),
+        Step(1, partial(_respell_config_keys, folder)),
         Step(1, partial(_report_tag_cache_limit, folder, config.dns)),
     )
     migrate_folder(folder, steps)
@@ -160,6 +162,30 @@ def _match_sidecars_to_parents(folder: Path) -> None:
         checks = tuple(check for check in stored.checks if not probes_absent_listener(check, sidecar, parent))
         if (sidecar, checks) != (stored.service, stored.checks):
             _write(path, replace(stored, service=sidecar, checks=checks))
+
+
+# Consul's keys that open no port, and need no further permission. Only a new registration is authorized for others.
+_PLAIN_KEYS: Final = (
+    "balance_inbound_connections", "connect_timeout_ms", "local_connect_timeout_ms", "local_idle_timeout_ms",
+    "local_request_timeout_ms", "max_inbound_connections", "max_request_headers_kb", "protocol",
+)  # fmt: skip
+
+
+def _respell_config_keys(folder: Path) -> None:
+    """Put the keys of each proxy's `Config` in lower case. Up to 0.9.0, they had no effect in another."""
+    for path, stored in _read_all(folder / "services", StoredService):
+        if (proxy := stored.service.proxy) is None:
+            continue
+        config = respelled(proxy.config, lambda key: key.lower() if key.lower() in _PLAIN_KEYS else key)
+        upstreams = tuple(replace(one, config=_respelled_upstream(one.config)) for one in proxy.upstreams)
+        if (config, upstreams) != (proxy.config, proxy.upstreams):
+            service = replace(stored.service, proxy=replace(proxy, config=config, upstreams=upstreams))
+            _write(path, replace(stored, service=service))
+
+
+def _respelled_upstream(config: dict[str, object]) -> dict[str, object]:
+    overrides = {key: value for key, value in config.items() if key.lower().startswith("envoy_")}
+    return respelled_upstream({key: value for key, value in config.items() if key not in overrides}) | overrides
 
 
 def _rename_reserved_checks(folder: Path) -> None:

@@ -4,7 +4,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from agent.cluster.gossip.servers import CLIENT_ROLE
-from agent.upgrade import balancing, defaults, inheritance, last_resorts, limits, selection, workloads
+from agent.upgrade import balancing, consul_behaviour, defaults, inheritance, last_resorts, limits, selection, workloads
 from agent.upgrade.change import Change, format_names, in_order
 from agent.upgrade.cluster import StoredCluster
 from agent.upgrade.members import Members, is_upgraded, older_members
@@ -23,6 +23,9 @@ _SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
     defaults.retry_budgets,
     defaults.gateway_behaviour,
     defaults.mesh_wide_tcp,
+    consul_behaviour.key_case,
+    consul_behaviour.request_id_routes,
+    consul_behaviour.lenient_checks,
     limits.protocol_defaults,
     balancing.destination_rules,
     balancing.passive_health_checks,

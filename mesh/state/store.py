@@ -72,7 +72,7 @@ from mesh.state.config import ROUTING_KINDS, ConfigTable, EntryKey
 from mesh.state.coordinates import CoordinateTable
 from mesh.state.intentions import IntentionTable
 from mesh.state.kv import KvTable
-from mesh.state.migrations.defaults import complete_defaults, migrate_defaults
+from mesh.state.migrations.defaults import complete_defaults, migrate_defaults, with_lower_case_keys
 from mesh.state.migrations.steps import migrate
 from mesh.state.pairs import PairTable
 from mesh.state.peerings import PeeringTable
@@ -418,7 +418,7 @@ class Store:
             self._require_known_peers(entry)
             require_config_entry(entry, tokens=self.formats >= Level.INTENTION_JWTS)
         self.config.put_all(
-            [entry for entry in written if entry.kind != SERVICE_INTENTIONS],
+            [self._respelled(entry) for entry in written if entry.kind != SERVICE_INTENTIONS],
             [key for key in command.deleted if key[0] != SERVICE_INTENTIONS],
             index,
             changed,
@@ -477,6 +477,10 @@ class Store:
         lists = label_callers.new_lists(table, self.config, command, self.formats)
         table.set_label_callers(service, lists, index, changed)
 
+    def _respelled(self, entry: ConfigEntry) -> ConfigEntry:
+        """Return an entry as it is stored. An agent of `PREVIOUS` writes keys in the letter case of their file."""
+        return with_lower_case_keys(entry) if self.formats >= Level.ONE_SET_OF_DEFAULTS else entry
+
     def _require_known_peers(self, entry: ConfigEntry) -> None:
         if self.formats < Level.PEER_INTENTIONS and _names_peers(entry):
             raise Refused("Sources: Peer is not supported until all servers are upgraded")
@@ -491,7 +495,7 @@ class Store:
     ) -> bool:
         entry = command.entry
         if entry.kind != SERVICE_INTENTIONS:
-            return self.config.put(entry, command.cas_index, index, changed)
+            return self.config.put(self._respelled(entry), command.cas_index, index, changed)
         if not entry.name:
             raise Refused("Name is required")
         self._require_known_peers(entry)

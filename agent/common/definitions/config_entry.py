@@ -16,15 +16,17 @@ from mesh.errors import Code, ConfigError, InvalidRequest, Refused, path_in
 from mesh.filters.ext_authz.consul import check_extensions
 from mesh.gateways.consul.validation import gateway_entry_problems
 from mesh.jwt.keys import read_keys
-from mesh.model.config_entry import ConfigEntry
+from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
 from mesh.model.pattern_budget import charge_patterns_in, limited_patterns
 from mesh.resources.token_providers import JWT_PROVIDER, jwt_provider
 from mesh.state.filter import FAILED, FieldTree, Filter
 from mesh.state.validation import SINGLETON_NAMES, require_config_entry
+from mesh.traffic.effective import general_config
 from mesh.traffic.entries.security import IntentionPermission
 from mesh.traffic.entry_rules import check_entry
 from mesh.traffic.expansion import long_lists
 from mesh.traffic.not_followed import is_set, not_followed, without_effect
+from mesh.traffic.proxy_keys import envoy_only_keys
 
 Schema = dict[str, object]
 
@@ -92,7 +94,7 @@ def checked_config_entry(body: object) -> ConfigEntry:
         check_extensions(entry)
         for problem in (*long_lists(entry), *not_followed(entry), *gateway_entry_problems(entry)):
             reject_or_warn(_refused(entry, problem))
-        for text in (*without_effect(entry), *_jwt_provider_warnings(entry)):
+        for text in (*without_effect(entry), *envoy_notices(entry), *_jwt_provider_warnings(entry)):
             notice(text)
     except ConfigError as error:
         raise _refused(entry, error) from error
@@ -108,6 +110,11 @@ def entry_notices(entry: ConfigEntry) -> list[str]:
     """Return the warnings about the parts of a stored config entry that have no effect."""
     with collect_warnings(lenient=True) as invalid:
         return [*without_effect(entry), *_jwt_provider_warnings(entry), *invalid]
+
+
+def envoy_notices(entry: ConfigEntry) -> list[str]:
+    """Return the warnings about the mesh-wide settings that only Envoy reads."""
+    return list(envoy_only_keys(general_config(entry))) if entry.kind in GENERAL_KINDS else []
 
 
 _REMOTE = "JSONWebKeySet.Remote"

@@ -8,6 +8,7 @@ from types import MappingProxyType
 
 from agent.common.parsing.notices import notice
 from mesh.traffic.graph import two_decimals
+from mesh.traffic.proxy_keys import respelled
 
 Json = dict[str, object]
 
@@ -51,6 +52,11 @@ def _service_defaults(body: Json) -> None:
             timeout = upstream.get("ConnectTimeoutMs")
             if isinstance(timeout, int) and timeout < 0:
                 del upstream["ConnectTimeoutMs"]
+
+
+def _general_defaults(body: Json) -> None:
+    if isinstance(config := body.get("Config"), dict):
+        body["Config"] = respelled(config)
 
 
 def _service_router(body: Json) -> None:
@@ -119,6 +125,8 @@ def _jwt_provider(body: Json) -> None:
 
 _NORMALIZERS: Mapping[str, Callable[[Json], None]] = MappingProxyType(
     {
+        "cluster-defaults": _general_defaults,
+        "proxy-defaults": _general_defaults,
         "service-defaults": _service_defaults,
         "service-router": _service_router,
         "service-splitter": _service_splitter,

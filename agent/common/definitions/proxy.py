@@ -28,7 +28,7 @@ from mesh.names import is_datacenter_name, network_namespace_problem
 from mesh.proxy_settings import ProxySettings, invalid_settings, switched_off
 from mesh.source_ip import source_ip_problem
 from mesh.traffic.not_followed import protocol_problem
-from mesh.traffic.proxy_keys import ignored_keys, keys_for_envoy
+from mesh.traffic.proxy_keys import ignored_keys, keys_for_envoy, respelled, respelled_upstream
 
 UPSTREAMS_MAX = 1024
 _PROXY_FIELDS = (
@@ -49,8 +49,8 @@ _UPSTREAM_FIELDS = (
 def proxy_definition(value: object, *, as_sent: bool = False) -> Proxy:
     """Parse the `Proxy` object of a service definition. Raises MalformedJson or InvalidRequest if it is invalid.
 
-    If `as_sent` is true, an upstream's DestinationType gets no default, and settings that Mesh's sidecars do not
-    implement, such as socket paths, are accepted.
+    If `as_sent` is true, an upstream's DestinationType gets no default, keys keep their letter case, and settings that
+    Mesh's sidecars do not implement, such as socket paths, are accepted.
     """
     fields = Fields(value, _PROXY_FIELDS, where="Proxy")
     reject_unsupported(fields, _PROXY_LATER, "proxy")
@@ -74,7 +74,7 @@ def proxy_definition(value: object, *, as_sent: bool = False) -> Proxy:
         local_service_socket_path=fields.text("LocalServiceSocketPath"),
         mode=cast(ProxyMode, fields.choice("Mode", ("direct", "transparent"))),
         transparent_proxy=_transparent_proxy(fields.raw("TransparentProxy")),
-        config=fields.mapping("Config"),
+        config=fields.mapping("Config") if as_sent else respelled(fields.mapping("Config")),
         upstreams=tuple(_upstream(upstream, index, as_sent=as_sent) for index, upstream in enumerate(upstreams)),
         mesh_gateway_mode=_mesh_gateway_mode(fields),
         expose=expose_definition(fields.raw("Expose")),
@@ -90,7 +90,7 @@ def _reject_unimplemented(fields: Fields) -> None:
         reject_or_warn(
             InvalidRequest("Proxy.LocalServiceSocketPath is not supported yet: sidecars reach applications by port")
         )
-    config = fields.mapping("Config")
+    config = respelled(fields.mapping("Config"))
     if problem := protocol_problem(ProxySettings(config).protocol, "Proxy.Config.protocol"):
         reject_or_warn(InvalidRequest(problem))
     for setting, problem in invalid_settings(config):
@@ -158,7 +158,7 @@ def _upstream(value: object, index: int, *, as_sent: bool) -> Upstream:
         local_bind_address=fields.text("LocalBindAddress"),
         local_bind_port=fields.integer("LocalBindPort", low=0, high=65535),
         local_bind_socket_path=fields.text("LocalBindSocketPath"),
-        config=fields.mapping("Config"),
+        config=fields.mapping("Config") if as_sent else respelled_upstream(fields.mapping("Config")),
         mesh_gateway_mode=_mesh_gateway_mode(fields),
     )
     if not as_sent:

@@ -19,6 +19,7 @@ from mesh.model.config_entry import PROXY_DEFAULTS
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
 from mesh.traffic.fields import LenientTable, Table
+from mesh.traffic.proxy_keys import respelled
 
 RESOLVER: Final = "service-resolver"
 TIMEOUT_KINDS: Final = (PROXY_DEFAULTS[0], RESOLVER)
@@ -101,7 +102,8 @@ def _declares_http(body: Body) -> bool:
 
 def _protocol(body: Body) -> str:
     table = LenientTable(body)
-    return (table.text("Protocol") or table.table("Config").text(ProxySettings.protocol.key)).lower()
+    config = LenientTable(respelled(table.table("Config").plain()))
+    return (table.text("Protocol") or config.text(ProxySettings.protocol.key)).lower()
 
 
 def _new_resolver(service: str, own: Body | None) -> Iterator[Item]:

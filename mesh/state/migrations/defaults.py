@@ -10,7 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.model.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS, ConfigEntry
+from mesh.model.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, PROXY_DEFAULTS, ConfigEntry
 from mesh.model.ownership import INITIAL_KEY, MIGRATED_KEY, owner_of, unedited_mark
 from mesh.state.migrations.tables import Tables
 from mesh.state.watch import WatchKey
@@ -37,6 +37,40 @@ STORED_DEFAULTS: Final[Mapping[str, object]] = {
     "move_dialed_calls": True,
     **dict.fromkeys(_SWITCHES, True),
 }
+_SETTING_NAMES: Final = """
+accept_users avoid_unhealthy_instances balance_inbound_connections balance_outbound_connections bind_address bind_port
+call_unhealthy_containers compression connect_timeout_ms envoy_gateway_bind_addresses
+envoy_gateway_bind_tagged_addresses envoy_gateway_no_default_bind error_page escaped_slashes forward_client_cert
+forward_client_cert_fields generate_trace_ids headers_with_underscores hide_error_details hold_connections_ms
+hold_requests_ms http2 http_check_failures in_process_calls inbound_redirect_port indirect_ports
+ingress_nginx_defaults local_connect_timeout_ms local_idle_timeout_ms local_networks local_request_timeout_ms
+managed_gateway max_connections_per_client max_inbound_connections max_inbound_requests max_request_body_bytes
+max_request_headers_kb max_requests_per_second_per_client max_response_headers_kb merge_slashes move_dialed_calls
+port_aliases port_map preload_services preserve_source_ip protocol proxy_protocol response_timeout_ms route_labels
+tcp_idle_timeout_ms tcp_keepalive_interval_ms tcp_keepalive_probes tcp_keepalive_time_ms
+tcp_max_connection_duration_ms trusted_proxies users_only
+"""
+_SETTINGS: Final = frozenset(_SETTING_NAMES.split())
+
+
+def migrate_key_case(store: Tables, index: int, changed: set[WatchKey]) -> None:
+    """Put the keys in lower case, where agents of `PREVIOUS` read them too. Replicas follow the primary."""
+    for entry in filter(None, (store.config.get(*key) for key in (CLUSTER_DEFAULTS, PROXY_DEFAULTS))):
+        if not entry.is_replicated and (migrated := with_lower_case_keys(entry)) != entry:
+            store.config.rewrite(migrated, index, changed)
+
+
+def with_lower_case_keys(entry: ConfigEntry) -> ConfigEntry:
+    """Return an entry whose known keys are in lower case, unless it has them in that spelling too."""
+    config = entry.body.get("Config") if entry.kind in GENERAL_KINDS else None
+    if not isinstance(config, dict):
+        return entry
+    found: dict[str, object] = {}
+    for key, value in config.items():
+        lower = key.lower()
+        is_known = lower in _SETTINGS or lower.startswith("envoy_")
+        found[lower if is_known and lower not in config and lower not in found else key] = value
+    return entry if found.keys() == config.keys() else replace(entry, body={**entry.body, "Config": found})
 
 
 def migrate_defaults(store: Tables, index: int, changed: set[WatchKey]) -> None:

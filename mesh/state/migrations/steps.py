@@ -5,7 +5,7 @@ from typing import Final
 
 from mesh.model.config_entry import RESOURCE
 from mesh.model.formats import Level
-from mesh.state.migrations.defaults import migrate_defaults
+from mesh.state.migrations.defaults import migrate_defaults, migrate_key_case
 from mesh.state.migrations.resources import for_previous_servers, plain_entry
 from mesh.state.migrations.tables import Tables
 from mesh.state.watch import WatchKey
@@ -37,6 +37,7 @@ def _address_tags(store: Tables, index: int, changed: set[WatchKey]) -> None:
 _STEPS: Final[tuple[tuple[int, Callable[[Tables, int, set[WatchKey]], None]], ...]] = (
     (Level.LABEL_CALLERS, _attribute_intentions),
     (Level.AUTOMATIC_INTENTIONS_YIELD, _yield_to_primary),
+    (Level.ONE_SET_OF_DEFAULTS, migrate_key_case),  # first, because the next step looks for a protocol
     (Level.ONE_SET_OF_DEFAULTS, migrate_defaults),
     (Level.ONE_SET_OF_DEFAULTS, migrate_resources),
     (Level.ONE_SET_OF_DEFAULTS, _address_tags),

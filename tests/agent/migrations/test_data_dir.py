@@ -19,7 +19,7 @@ from agent.migrations.data_dir import migrate_data_dir
 from agent.system.journal import Journal
 from agent.system.runtime import Runtime
 from mesh.dns.settings import DnsSettings
-from mesh.model.catalog import Service
+from mesh.model.catalog import Proxy, Service, Upstream
 from mesh.model.check import SIDECAR_LISTENING_NAME, CheckDefinition
 from mesh.proxyconfig.gateway_settings import is_managed
 from mesh.wire import encode
@@ -213,3 +213,15 @@ def test_a_host_that_loses_its_unlimited_lookups_by_tag_logs_a_warning(tmp_path,
     with caplog.at_level(logging.WARNING):
         migrate(tmp_path, dns=DnsSettings(use_cache=True, **limit))
     assert ("set dns_config.tag_cache_max_age" in caplog.text) == warns
+
+
+async def test_stored_keys_in_another_letter_case_take_effect_unless_they_need_a_permission(tmp_path):
+    guarded = {"Bind_Port": 22, "Network_Namespace": "other", "Envoy_Public_Listener_JSON": "{}"}
+    upstream = Upstream("db", local_bind_port=9191, config={"PROTOCOL": "http", "Envoy_Listener_JSON": "{}"})
+    proxy = Proxy("web", config={"Protocol": "http", **guarded}, upstreams=(upstream,))
+    state = LocalState(NODE, Runtime(), data_dir=tmp_path)
+    await state.add_service(ServiceDefinition(Service("proxy", "proxy", "connect-proxy", port=21000, proxy=proxy)))
+    migrate(tmp_path)
+    migrated = (await restored(tmp_path)).service("proxy").proxy
+    assert migrated.config == {"protocol": "http", **guarded}
+    assert migrated.upstreams[0].config == {"protocol": "http", "Envoy_Listener_JSON": "{}"}

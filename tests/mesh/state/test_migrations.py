@@ -129,3 +129,18 @@ def test_a_secondary_that_writes_cluster_defaults_keeps_its_primarys_protocol(pr
     store = upgraded(previous_store(primarys=primarys))
     store.apply(11, ConfigEntrySet(ConfigEntry(*CLUSTER_DEFAULTS, {"Config": {}, "MetricsPort": 9102})), set())
     assert protocols(store) == {protocol}
+
+
+def test_a_protocol_in_another_letter_case_takes_effect_for_all_agents_at_once():
+    store = previous_store(proxy={"Protocol": "http", "Envoy_Tracing_JSON": "{}", "Team": "a"})
+    assert protocols(store) == {"tcp"}
+    assert protocols(upgraded(store)) == {"http"}
+    assert settings(store, PROXY_DEFAULTS) == {"protocol": "http", "envoy_tracing_json": "{}", "Team": "a"}
+
+
+def test_an_agent_of_the_previous_release_cannot_undo_the_respelling():
+    store, entry = previous_store(), ConfigEntry(*PROXY_DEFAULTS, {"Config": {"Protocol": "http"}})
+    store.apply(9, ConfigEntrySet(entry), set())
+    assert settings(store, PROXY_DEFAULTS) == {"Protocol": "http"}  # as the servers of that release store it
+    upgraded(store).apply(11, ConfigEntrySet(entry), set())
+    assert settings(store, PROXY_DEFAULTS) == {"protocol": "http"}
