@@ -177,20 +177,7 @@ class Host:
         self._boot_gate = BootGate(config.sources, broker=config.netns_broker)
         self._set_up_records(backend, time, requests)
         loopback = config.bind_address if ip_address(config.bind_address).is_loopback else LOOPBACK
-        self.state = LocalState(
-            config.node_name,
-            runtime,
-            data_dir=data_dir,
-            sidecar_ports=(config.ports.sidecar_min_port, config.ports.sidecar_max_port),
-            loopback=loopback,
-            check_output_bytes_max=config.check_output_max_size,
-            script_sources=_script_sources(config),
-            file_token=file_token,
-            agent_ports=_agent_ports(config),
-            has_netns_broker=bool(config.netns_broker),
-            recorded_ports=self.records.ports,
-            checks_use_agent_tls=agent_tls is not None,
-        )
+        self.state = self._make_state(loopback, file_token)
         self.owners = ProxyOwners(self.state, data_dir)
         self.external = ExternalProxies(self.owners)
         self.observed = ObservedMeta(self.state, self.external)
@@ -448,6 +435,23 @@ class Host:
             clock_ahead_s=lambda: time.ahead_s,
             broker=self._broker,
             before_drain=self._keep_traffic,
+        )
+
+    def _make_state(self, loopback: str, file_token: Callable[[], str]) -> LocalState:
+        config = self._config
+        return LocalState(
+            config.node_name,
+            self._runtime,
+            data_dir=self.data_dir,
+            sidecar_ports=(config.ports.sidecar_min_port, config.ports.sidecar_max_port),
+            loopback=loopback,
+            check_output_bytes_max=config.check_output_max_size,
+            script_sources=_script_sources(config),
+            file_token=file_token,
+            agent_ports=_agent_ports(config),
+            has_netns_broker=bool(config.netns_broker),
+            recorded_ports=self.records.ports,
+            checks_use_agent_tls=config.enable_agent_tls_for_checks,
         )
 
     def _make_leaves(self, backend: Datacenter, data_dir: Path | None, time: ClusterTime) -> LeafManager:
