@@ -28,6 +28,7 @@ from mesh.model.query import (
 )
 from mesh.model.reserved import is_server_service
 from mesh.model.slices import run_to_end
+from mesh.model.tag_roles import is_opt_in
 from mesh.names import fold
 from mesh.state.catalog import groups_of
 from mesh.state.catalog_lists import tags_among
@@ -54,9 +55,12 @@ def is_service_lookup(query: ReadQuery[object]) -> bool:
     return isinstance(inner, (*_OF_SERVICE, GetNodeServices)) or inner == ListServices()
 
 
-def selects_by_tag(query: ReadQuery[object]) -> bool:
+def may_select_role(query: ReadQuery[object], stable_tags: Iterable[str]) -> bool:
+    """Return whether a lookup selects by a tag that could name a role. The operator vouches for the `stable_tags`."""
     inner = query.query if isinstance(query, ReadPeer) else query
-    return isinstance(inner, ListServiceHealth | ListServiceNodes) and bool(inner.tags)
+    if not isinstance(inner, ListServiceHealth | ListServiceNodes):
+        return False
+    return not all(is_opt_in(tag) or fold(tag) in map(fold, stable_tags) for tag in inner.tags)
 
 
 def base_of(query: ReadQuery[object]) -> ReadQuery[object]:

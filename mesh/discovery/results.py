@@ -16,16 +16,39 @@ from mesh.acl.authorizer import AclAuthorizer
 from mesh.discovery import lookups
 from mesh.discovery.lookups import HostView
 from mesh.model.query import IndexedResult, Query, ReadMeta, ReadQuery, result_codec
-from mesh.wire import Codec, encode
+from mesh.wire import WIRE_BYTES_MAX, Codec, encode
 
-RESULTS_MAX: Final = 256  # each needs a subscription
-EMPTY_MAX: Final = 32  # of those, because callers can invent any number of names
-ROWS_MAX: Final = 20_000  # of all results together
+# The memory that a result takes in the agent, as measured.
+RESULT_BYTES: Final = 14 * 1024  # with its subscription and its task
+ROW_BYTES: Final = 2 * 1024
+ENCODED_COPIES: Final = 4  # its strings are in the subscription, the stored record and the host's view
+SIZE_BYTES_MAX: Final = ENCODED_COPIES * WIRE_BYTES_MAX  # the file of any larger cache might not load
+_MEMORY_SHARE: Final = 8  # an eighth
+
+EMPTY_MAX: Final = 32  # results without rows, because callers can invent any number of names
+SEARCH_PAUSE_S: Final = 1.0  # after a search for room has failed; each reads all results
 UNUSED_S: Final = 3600.0  # a result makes room only this long after its use, or for fairness: a full cache is stable
 EVICTED_MAX: Final = 1024  # results of which only the size and the index remain
 _SELECTIONS_MAX: Final = 16  # of one result
 _UNWRITTEN_INDEXES_MAX: Final = 2**24  # far more log entries than can pass between two writes of a result
 _QUERIES: Final[Codec[Query]] = Codec(Query)
+
+
+def capacity_bytes(memory_bytes: int) -> int:
+    """Return the size of the cache of an agent that may use this much memory."""
+    return min(memory_bytes // _MEMORY_SHARE, SIZE_BYTES_MAX)
+
+
+def _size_bytes(rows: int, encoded_bytes: int = 0) -> int:
+    return RESULT_BYTES + rows * ROW_BYTES + ENCODED_COPIES * encoded_bytes
+
+
+class Usage(msgspec.Struct, frozen=True, kw_only=True):
+    """The demand on the cache within the last `UNUSED_S`."""
+
+    used_bytes: int  # without the results that would make room
+    capacity_bytes: int
+    has_overflowed: bool  # a result with rows has found no room
 
 
 class Record(msgspec.Struct, frozen=True, kw_only=True):
@@ -47,6 +70,7 @@ class Result:
     def __init__(self, query: ReadQuery[object], rows: int, now: float) -> None:
         self.query, self.key = query, encode(query)
         self.rows = rows  # in the servers' result
+        self.size_bytes = _size_bytes(rows)
         self.used_at = self.evicted_at = now
         self.callers: tuple[Hashable, ...] = ()  # the first two; it is one caller's own until there is another
         self.is_kept = self.has_value = False
@@ -85,6 +109,7 @@ class Result:
             self.index_for(index)
         self._value, self._value_index, self._host = lookups.without_secrets(value), index, None
         self.rows, self.has_value, self._is_restored = lookups.row_count(value), True, False
+        self.size_bytes = _size_bytes(self.rows, len(encode(self._value)))
 
     def evict(self) -> None:
         self.is_kept = self.has_value = self.is_followed = False
@@ -140,6 +165,7 @@ class Result:
         if record.value:
             result._value = result_codec(query).decode(record.value)
             result.is_kept = result.has_value = True
+            result.size_bytes = _size_bytes(record.rows, len(record.value))
         result._value_index, result.server_index, result.index = record.value_index, record.server_index, record.index
         result._is_restored, result._is_altered = True, record.is_altered
         result.confirmed_at = now - abs(unix_s - record.confirmed_at_s)  # a clock that was set back renews nothing
@@ -160,8 +186,13 @@ def _excess_share(results: list[Result], caller: Hashable) -> list[Result]:
 class Results:
     """The results within their limits. `on_change` is called for one that was admitted, evicted or forgotten."""
 
-    def __init__(self, on_change: Callable[[Result], None]) -> None:
+    def __init__(self, on_change: Callable[[Result], None], capacity_bytes: int) -> None:
         self._on_change = on_change
+        self._capacity_bytes = capacity_bytes
+        self._size_bytes = 0  # of the kept results
+        self._empty: dict[bytes, Result] = {}  # those of them without rows
+        self._overflowed_at = self._searches_resume_at = -math.inf
+        self._too_large: dict[Hashable, int] = {}  # until then, the size for which each caller has found no room
         self._kept: dict[bytes, Result] = {}
         self._evicted: dict[bytes, Result] = {}  # oldest first
 
@@ -178,6 +209,24 @@ class Results:
 
     def restore(self, result: Result) -> None:
         (self._kept if result.is_kept else self._evicted)[result.key] = result
+        if result.is_kept:
+            self._count(result)
+
+    def usage(self, now: float) -> Usage:
+        return Usage(
+            used_bytes=sum(result.size_bytes for result in self._kept.values() if now - result.used_at < UNUSED_S),
+            capacity_bytes=self._capacity_bytes,
+            has_overflowed=now - self._overflowed_at < UNUSED_S,
+        )
+
+    def _count(self, result: Result) -> None:
+        self._size_bytes += result.size_bytes
+        if not result.rows:
+            self._empty[result.key] = result
+
+    def _uncount(self, result: Result) -> None:
+        self._size_bytes -= result.size_bytes
+        self._empty.pop(result.key, None)
 
     def use(self, query: ReadQuery[object], value: object, now: float, caller: Hashable = None) -> Result | None:
         """Note that a server has answered an application's lookup. Return its result, or None if there is no room."""
@@ -187,39 +236,65 @@ class Results:
             if caller not in result.callers:
                 result.callers = (*result.callers[:1], caller)
             return result
-        known_rows = result.rows if now - result.evicted_at < UNUSED_S else 0  # a lookup may return only a few of them
-        result.rows = max(known_rows, lookups.row_count(value))
-        if not self._make_room(result.rows, now, caller):
+        if now - result.evicted_at >= UNUSED_S:
+            result.rows = result.size_bytes = 0
+        result.rows = max(result.rows, lookups.row_count(value))  # a lookup may return only a few of them
+        result.size_bytes = max(result.size_bytes, _size_bytes(result.rows))
+        if not self._make_room(result, now, caller):
+            self._overflowed_at = now if result.rows else self._overflowed_at
             return None
         self._evicted.pop(result.key, None)
         self._kept[result.key], result.is_kept, result.callers = result, True, (caller,)
+        self._count(result)
         self._on_change(result)
         return result
 
-    def _make_room(self, rows: int, now: float, caller: Hashable) -> bool:
-        kept, evicted = list(self._kept.values()), []
-        spare = [result for result in kept if now - result.used_at >= UNUSED_S or (rows and not result.rows)]
-        spare.sort(key=lambda result: (not result.rows, -result.used_at))
-        if not rows and sum(not result.rows for result in kept) >= EMPTY_MAX:
-            if not spare or spare[-1].rows:
+    def _make_room(self, new: Result, now: float, caller: Hashable) -> bool:
+        evicted = []
+        if not new.rows and len(self._empty) >= EMPTY_MAX:
+            evicted.append(min(self._empty.values(), key=lambda result: result.used_at))
+            if now - evicted[0].used_at < UNUSED_S:
                 return False
-            evicted.append(spare.pop())
-        excess_rows = rows + sum(result.rows for result in kept) - ROWS_MAX
-        if rows:
-            spare[:0] = _excess_share([result for result in kept if now - result.used_at < UNUSED_S], caller)
-        while len(kept) - len(evicted) >= RESULTS_MAX or excess_rows > 0:
-            if not spare:
+        excess_bytes = self._size_bytes + new.size_bytes - self._capacity_bytes
+        excess_bytes -= sum(result.size_bytes for result in evicted)
+        if excess_bytes > 0:
+            if now >= self._searches_resume_at:
+                self._too_large, self._searches_resume_at = {}, now + SEARCH_PAUSE_S
+            search = caller, bool(new.rows)
+            if new.size_bytes >= self._too_large.get(search, math.inf):
                 return False
-            evicted.append(spare.pop())
-            excess_rows -= evicted[-1].rows
+            spare = [result for result in self._spare(new, now, caller) if result not in evicted]
+            while excess_bytes > 0:
+                if not spare:
+                    self._too_large[search] = new.size_bytes
+                    return False
+                evicted.append(spare.pop())
+                excess_bytes -= evicted[-1].size_bytes
         for result in evicted:
             self._evict(result)
         return True
 
-    def receive(self, result: Result, value: object, index: int) -> None:
-        """Store the servers' latest result, or evict it if it has outgrown the limit."""
+    def _spare(self, new: Result, now: float, caller: Hashable) -> list[Result]:
+        """Return the results that may make room for a new one, the first to go last."""
+        kept = self._kept.values()
+        spare = [result for result in kept if now - result.used_at >= UNUSED_S or (new.rows and not result.rows)]
+        spare.sort(key=lambda result: (not result.rows, -result.used_at))
+        if new.rows:
+            spare[:0] = _excess_share([result for result in kept if now - result.used_at < UNUSED_S], caller)
+        return spare
+
+    def receive(self, result: Result, value: object, index: int, now: float) -> None:
+        """Store the servers' latest result. If it has grown, make room for it, or else evict it."""
+        self._uncount(result)
         result.receive(value, index)
-        if sum(kept.rows for kept in self._kept.values()) > ROWS_MAX:
+        del self._kept[result.key]  # it must not make room for itself
+        is_in_use = now - result.used_at < UNUSED_S
+        fits = self._size_bytes + result.size_bytes <= self._capacity_bytes
+        fits = fits or (is_in_use and self._make_room(result, now, result.callers[0] if result.callers else None))
+        self._kept[result.key] = result
+        self._count(result)
+        if not fits:
+            self._overflowed_at = now if is_in_use else self._overflowed_at
             self._evict(result)
 
     def evict_all(self) -> None:
@@ -227,6 +302,7 @@ class Results:
             self._evict(result)
 
     def _evict(self, result: Result) -> None:
+        self._uncount(result)
         result.evict()
         self._evicted[result.key] = self._kept.pop(result.key)
         self._on_change(result)

@@ -36,6 +36,7 @@ class DnsSettings(msgspec.Struct, frozen=True, kw_only=True, dict=True):
     soa_expire_s: int = 86_400
     soa_min_ttl_s: int = 0
     tag_cache_max_age_s: float = 60.0  # a tag may name a database's primary
+    stable_tags: tuple[str, ...] = ()  # these never do
 
     @cached_property
     def main_zone(self) -> str:

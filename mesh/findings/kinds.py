@@ -143,6 +143,11 @@ SANDBOX_GAP = _SANDBOX.kind("sandbox-gap", "The proxy workers are not fully conf
 _JWKS = Check(group="agent", name="jwks", topic="j")
 JWKS_UNAVAILABLE = _JWKS.kind("jwks-unavailable", "The keys of a JWT issuer cannot be fetched.", "warning")
 
+_LOOKUPS = Check(group="agent", name="lookups")
+LOOKUP_CACHE_FULL = _LOOKUPS.kind(
+    "lookup-cache-full", "The cache that answers lookups without a server is full, or nearly full.", "warning"
+)
+
 _SUBSCRIPTIONS = Check(group="agent", name="subscriptions", topic="u")
 SUBSCRIPTIONS_OK = _SUBSCRIPTIONS.passed("subscriptions-ok")
 SUBSCRIPTIONS_STALE = _SUBSCRIPTIONS.kind(

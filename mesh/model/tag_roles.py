@@ -6,6 +6,7 @@ which stops a primary before it moves the tag. Until then, the catalog looks as 
 The same words also name a branch or the live colour of a deployment. A tag that healthy instances share is no role.
 """
 
+import re
 from collections.abc import Iterable
 from typing import Final
 
@@ -16,6 +17,8 @@ from mesh.model.last_resort import rank_of, shows_silence
 SOLE_ROLES: Final = frozenset(("primary", "master", "leader", "standby-leader", "active", "writer"))
 FOLLOWER_ROLES: Final = frozenset(("replica", "standby", "secondary", "follower", "slave", "reader"))
 ROLES: Final = SOLE_ROLES | FOLLOWER_ROLES
+_OPT_IN: Final = ".enable=true"  # after Traefik's prefix, which is `traefik` by default
+_ROLE_WORDS: Final = ROLES | {"write", "writes", "writable", "rw", "read", "reads", "readonly", "ro", "live", "role"}
 
 
 def _word(tag: str) -> str:
@@ -32,6 +35,12 @@ def is_sole_role(tag: str) -> bool:
 def is_elected_role(tag: str) -> bool:
     """Return whether a tag is a sole role, and no word for a branch or a colour. Even an only instance can lose it."""
     return is_sole_role(tag) and _word(tag) not in ("master", "active")
+
+
+def is_opt_in(tag: str) -> bool:
+    """Return whether a tag only exposes a service to a reader of the catalog, so that it states no role."""
+    tag = tag.lower()
+    return tag.endswith(_OPT_IN) and _ROLE_WORDS.isdisjoint(re.findall("[a-z]+", tag))
 
 
 def is_shared(holders: Iterable[ServiceHealth]) -> bool:

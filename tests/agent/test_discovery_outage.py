@@ -17,6 +17,7 @@ from agent.cluster.state.last_known import FILE, PATIENCE_S
 from agent.common.config import AgentConfig
 from agent.common.config.acl import Acl, AclTokens
 from agent.common.config.values import Ports
+from agent.interfaces.analysis.checks.lookup_cache import check_lookup_cache
 from agent.system.cluster_time import ClusterTime
 from agent.system.journal import Journal
 from mesh.dns.settings import DnsSettings
@@ -134,6 +135,12 @@ async def world(nursery, tmp_path, monkeypatch):
     monkeypatch.setattr(ClusterTime.__init__, "__defaults__", (trio.current_time,))  # instead of the host's uptime
     async with httpx.AsyncClient(timeout=None, verify=False, limits=httpx.Limits(max_keepalive_connections=0)) as http:
         yield World(nursery, tmp_path, http)
+
+
+def limit_cache(monkeypatch, count):
+    """Make room for this many small results."""
+    monkeypatch.setattr("mesh.discovery.results.RESULT_BYTES", 1 << 20)
+    monkeypatch.setattr("agent.cluster.state.last_known.capacity_bytes", lambda _: (count << 20) + 100_000)
 
 
 def ids(response):
@@ -459,7 +466,7 @@ async def test_repeated_dns_queries_cost_no_call_to_a_server(autojump_clock, wor
 
 
 async def test_a_cached_lookup_by_tag_ends_after_a_minute_also_if_there_was_no_room(autojump_clock, world, monkeypatch):
-    monkeypatch.setattr("mesh.discovery.results.RESULTS_MAX", 0)
+    limit_cache(monkeypatch, 0)
     client = await world.start(has_acls=False)
     for query in ("?cached", "?cached&tag=primary"):
         await client.get(DB + query)
@@ -471,7 +478,7 @@ async def test_a_cached_lookup_by_tag_ends_after_a_minute_also_if_there_was_no_r
 
 
 async def test_an_application_that_reads_every_service_leaves_room_for_the_others(autojump_clock, world, monkeypatch):
-    monkeypatch.setattr("mesh.discovery.results.RESULTS_MAX", 2)
+    limit_cache(monkeypatch, 2)
     client = await world.start()
     scraper = await world.new_token(READ_ALL)
     for _ in range(2):
@@ -491,7 +498,7 @@ async def test_the_first_blocking_query_of_a_new_token_outlives_the_servers(auto
 
 
 async def test_a_token_that_may_read_nothing_takes_no_room(autojump_clock, world, monkeypatch):
-    monkeypatch.setattr("mesh.discovery.results.RESULTS_MAX", 1)
+    limit_cache(monkeypatch, 1)
     client = await world.start()
     assert ids(await client.get("/v1/health/service/consul", "")) == []
     await trio.sleep(1)
@@ -619,3 +626,34 @@ async def test_dns_outlives_the_servers_with_a_token_that_the_host_cannot_store(
         await trio.sleep(1)
     await world.lose_server(60)
     assert (await client.resolve("db.service"), await client.resolve("primary.db.service")) == (2, None)
+
+
+async def test_the_cache_is_reported_before_it_is_full_and_when_a_lookup_finds_no_room(
+    autojump_clock, world, monkeypatch
+):
+    limit_cache(monkeypatch, 6)
+    client, reports = await world.start(has_acls=False), []
+    for number in range(7):
+        await client.put("/v1/agent/service/register", {"Name": f"s{number}"})
+        assert ids(await client.get(f"/v1/health/service/s{number}"))
+        statistics = (await client.get("/v1/agent/self")).json()["Stats"]["discovery"]
+        reports.append("".join(finding.text for finding in check_lookup_cache(statistics)))
+    assert reports[:4] == [""] * 4
+    assert ["once it is full" in report for report in reports[4:]] == [True, True, False]
+    assert "some lookups will fail without a server" in reports[6]
+
+
+async def test_traefiks_lookups_and_those_by_a_stable_tag_outlast_a_restart_in_an_outage(autojump_clock, world):
+    client = await world.start(stable_tags=("v1",))
+    await client.register("own", "traefik.enable=true", "v1", "blue")
+    by_tag = [f"/v1/{api}/service/db?tag=traefik.enable%3Dtrue" for api in ("health", "catalog")]
+    for path in ("/v1/catalog/services", *by_tag):
+        await client.get(path)
+    await client.resolve("v1.db.service")
+    await world.lose_server(75)
+    await client.restart()
+    await trio.sleep(4)
+    assert "traefik.enable=true" in (await client.get("/v1/catalog/services")).json()["db"]
+    assert [len((await client.get(path)).json()) for path in by_tag] == [1, 1]
+    assert (await client.resolve("v1.db.service"), await client.resolve("blue.db.service")) == (1, None)
+    assert (await client.get(by_tag[0] + "&tag=blue")).status_code == 500

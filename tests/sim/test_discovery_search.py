@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from mesh.acl import results as acl_results
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.discovery import results as limits
-from mesh.discovery.lookups import HostView
+from mesh.discovery.lookups import HostView, may_select_role
 from mesh.discovery.results import Result, Results
 from mesh.model.acl import Rule
 from mesh.model.catalog import Node, Service
@@ -21,6 +21,8 @@ from mesh.state.fsm import Fsm
 from mesh.state.store import Store
 
 RUNS = 1500 if os.environ.get("TEST_SIZE") == "full" else 100
+ONE_ROW_BYTES = limits.RESULT_BYTES + limits.ROW_BYTES
+ROOM = 256  # results with one row
 OWN = Node("own", "10.0.0.1")
 NODES = (OWN, Node("b", "10.0.0.2", meta={"zone": "1"}), Node("c", "10.0.0.3"))
 NAMES = ("db", "web", "api", "cache", "never", "nor")  # the last two have no instances
@@ -49,7 +51,9 @@ class World:
         self.rng, self.now, self.is_up = rng, 0.0, True
         self.log, self.raft_index, self.fsm = [], 9, Fsm(Store())
         self.own, self.gone, self.seen = {}, set(), {}
-        self.results = Results(lambda result: None)
+        self.restored_bytes = 0  # can exceed the capacity by the host's own instances
+        self.capacity_bytes = rng.choice((3, 4, 100)) * ONE_ROW_BYTES
+        self.results = Results(lambda result: None, self.capacity_bytes)
         self.refresh_host()
 
     def refresh_host(self):
@@ -86,7 +90,7 @@ class World:
         for result in self.results if self.is_up else ():
             if result.is_kept:
                 reading = queries.run(self.fsm.store, result.query)
-                self.results.receive(result, reading.value, reading.index)
+                self.results.receive(result, reading.value, reading.index, self.now)
 
     def lose_or_regain_servers(self):
         self.deliver()
@@ -114,10 +118,11 @@ class World:
         self.deliver()
         known = {result.key: result for query, *_ in self.seen.values() if (result := self.results.find(query))}
         records = {key: result.record(1e9) for key, result in known.items()}
-        self.results = Results(lambda result: None)
+        self.results = Results(lambda result: None, self.capacity_bytes)
         for key, record in records.items():
             if record is not None:
                 self.results.restore(Result.restored(key, record, self.now, self.now + 1e9))
+        self.restored_bytes = self.results._size_bytes
 
     def pass_time(self):
         self.now += self.rng.choice((1, limits.UNUSED_S))
@@ -176,8 +181,8 @@ class World:
         return acl_results.filter_result(fsm.store, rights, query, queries.run(fsm.store, query).value)
 
     def check_limits(self):
-        assert len(self.results) <= limits.RESULTS_MAX
-        assert sum(result.rows for result in self.results) <= limits.ROWS_MAX
+        assert sum(result.size_bytes for result in self.results) == self.results._size_bytes
+        assert self.results._size_bytes <= max(self.capacity_bytes, self.restored_bytes)
 
 
 @pytest.mark.slow
@@ -195,8 +200,7 @@ def test_no_index_goes_back_nothing_unreadable_is_returned_and_the_limits_hold(m
     }
     for run in range(RUNS):
         world = World(rng := random.Random(f"{seed} {run}"))
-        for name, small in (("RESULTS_MAX", 3), ("ROWS_MAX", 8), ("EMPTY_MAX", 1)):
-            monkeypatch.setattr(limits, name, rng.choice((small, 100)))
+        monkeypatch.setattr(limits, "EMPTY_MAX", rng.choice((1, 100)))
         for step in rng.choices(list(steps), list(steps.values()), k=200):
             step(world)
             world.check_limits()
@@ -204,11 +208,11 @@ def test_no_index_goes_back_nothing_unreadable_is_returned_and_the_limits_hold(m
 
 def test_invented_names_displace_no_result_and_a_full_cache_is_stable():
     changes = []
-    results, row = Results(changes.append), (object(),)
+    results, row = Results(changes.append, ROOM * ONE_ROW_BYTES), (object(),)
     for number in range(1000):
         results.use(ListServiceHealth(f"invented{number}"), (), 0.0)
     assert len(changes) == limits.EMPTY_MAX
-    kept = [results.use(ListServiceHealth(f"s{number}"), row, 1.0) for number in range(limits.RESULTS_MAX + 1)]
+    kept = [results.use(ListServiceHealth(f"s{number}"), row, 1.0) for number in range(ROOM + 1)]
     assert (list(results), kept[-1]) == (kept[:-1], None)
     assert results.use(ListServiceHealth("invented"), (), 2.0) is None
     assert results.use(ListServiceHealth("new"), row, 1.0 + limits.UNUSED_S) is not None
@@ -216,16 +220,66 @@ def test_invented_names_displace_no_result_and_a_full_cache_is_stable():
 
 def test_callers_that_want_too_much_get_equal_shares_and_then_evict_nothing():
     changes, row = [], (object(),)
-    results = Results(changes.append)
+    results = Results(changes.append, ROOM * ONE_ROW_BYTES)
     shared = results.use(ListServiceHealth("db"), row, 0.0, "scraper")
     results.use(ListServiceHealth("db"), row, 0.0, "application")
     for turn in range(2):
         changes.clear()
         for caller in ("scraper", "gateway"):
-            for number in range(limits.RESULTS_MAX):
+            for number in range(ROOM):
                 results.use(ListServiceHealth(f"{caller}{number}"), row, 1.0 + turn, caller)
     assert (changes, shared.is_kept) == ([], True)
-    assert sum(result.callers == ("scraper",) for result in results) == limits.RESULTS_MAX // 2
+    assert sum(result.callers == ("scraper",) for result in results) == ROOM // 2
+
+
+@pytest.mark.parametrize(("memory_mib", "services"), [(256, 1_000), (1024, 5_000), (65_536, 10_000)])
+def test_the_number_of_services_follows_the_memory(memory_mib, services):
+    results, rows = Results(lambda result: None, limits.capacity_bytes(memory_mib << 20)), ("x" * 400,) * 3
+    for number in range(services):
+        results.receive(results.use(ListServiceHealth(f"s{number}"), rows, 0.0), rows, 1, 0.0)
+    usage = results.usage(0.0)
+    assert (len(results), usage.has_overflowed) == (services, False)
+    assert usage.capacity_bytes / 2 < usage.used_bytes < usage.capacity_bytes <= min(memory_mib // 8, 256) << 20
+
+
+def test_a_growing_result_displaces_only_unused_ones_and_its_loss_is_reported_for_an_hour():
+    results, now = Results(lambda result: None, 3 * ONE_ROW_BYTES), limits.UNUSED_S
+    unused, used, growing = (
+        results.use(ListServiceHealth(name), ("",), at) for name, at in zip("abc", (0, now, now), strict=True)
+    )
+    assert results.usage(now).used_bytes == 2 * ONE_ROW_BYTES
+    results.receive(growing, ("x" * 1000,), 1, now)
+    assert (unused.is_kept, growing.is_kept, results.usage(now).has_overflowed) == (False, True, False)
+    results.receive(growing, ("x" * 10_000,), 2, now)
+    assert (list(results), results.usage(now).has_overflowed) == ([used], True)
+    assert results.use(growing.query, ("",), now + 1) is None  # its size is still known
+    assert not results.usage(now + 1 + limits.UNUSED_S).has_overflowed
+
+
+def test_lookups_that_find_no_room_do_not_each_read_all_results(monkeypatch):
+    results, searches = Results(lambda result: None, ROOM * ONE_ROW_BYTES), []
+    monkeypatch.setattr(limits, "_excess_share", lambda *_: searches.append(1) or [])
+    for now in (0.0, limits.SEARCH_PAUSE_S):
+        for number in range(2 * ROOM):
+            results.use(ListServiceHealth(f"s{number}"), ("",), now)
+    assert len(searches) == 2
+
+
+@pytest.mark.parametrize(
+    ("tags", "may_be_role"),
+    [
+        ((), False),
+        (("traefik.enable=true",), False),
+        (("Internal.Enable=true", "V1"), False),
+        (("traefik.enable=true", "primary"), True),
+        (("primary.enable=true",), True),
+        (("db-writes.enable=true",), True),
+        (("blue",), True),
+        (("enable=true",), True),
+    ],
+)
+def test_any_tag_may_name_a_role_except_an_opt_in_or_a_stable_one(tags, may_be_role):
+    assert may_select_role(ListServiceHealth("db", tags), ["v1"]) is may_be_role
 
 
 @pytest.mark.parametrize(("min_index", "expected"), [(90, 90), (2**60, 50)])

@@ -20,11 +20,12 @@ from agent.cluster.state.read_cache import CacheUse, ReadCache
 from agent.cluster.state.stored_inputs import Kind, StoredInputs
 from agent.common.telemetry import Metrics
 from agent.system.backoff import WAIT_JITTER_SHARE, with_jitter
+from agent.system.cgroups import usable_memory_bytes
 from agent.system.logs.repeats import RepeatedLog
 from agent.system.subscribers import Subscribers
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
-from mesh.discovery.lookups import HostView, row_count, selects_by_tag
-from mesh.discovery.results import RESULTS_MAX, ROWS_MAX, Record, Result, Results
+from mesh.discovery.lookups import HostView, may_select_role, row_count
+from mesh.discovery.results import Record, Result, Results, capacity_bytes
 from mesh.dns.settings import DnsSettings
 from mesh.errors import Code, NoLeader, NotLeader, OutcomeUnknown, ProtocolError, UnknownToken, Unreachable
 from mesh.model.ca import LEAF_LIFETIME_S, CaRoots
@@ -99,7 +100,7 @@ class LastKnown:
         self._rng = rng
         self._metrics = metrics
         self._repeats = RepeatedLog(_LOG)
-        self._results = Results(self._follow)
+        self._results = Results(self._follow, capacity_bytes(usable_memory_bytes()))
         self._unpin: dict[bytes, Callable[[], None]] = {}
         self._tolerance_s = LEAF_LIFETIME_S
         self._is_used = trio.Event()
@@ -108,6 +109,7 @@ class LastKnown:
         host.changes.add(self._wake)
         self.contact.changes.add(self._handle_contact)
         metrics.gauge("mesh.discovery.results", lambda: float(len(self._results)))
+        metrics.gauge("mesh.discovery.used_ratio", self._used_ratio)
         metrics.gauge("mesh.discovery.age_seconds", self._outage_age_s)
         for name in ("cached", "rejected", "not_stored"):
             metrics.count(f"mesh.discovery.{name}", 0)
@@ -115,6 +117,20 @@ class LastKnown:
     @property
     def is_enabled(self) -> bool:
         return self._settings.use_cache
+
+    def statistics(self) -> dict[str, str]:
+        """Return the `discovery` section of /v1/agent/self."""
+        usage = self._results.usage(trio.current_time())
+        return {
+            "capacity_bytes": str(usage.capacity_bytes),
+            "has_overflowed": str(usage.has_overflowed and self.is_enabled).lower(),
+            "results": str(len(self._results)),
+            "used_bytes": str(usage.used_bytes),
+        }
+
+    def _used_ratio(self) -> float:
+        usage = self._results.usage(trio.current_time())
+        return usage.used_bytes / usage.capacity_bytes
 
     async def load(self) -> None:
         """Read the previous agent's results. Raises OSError if a damaged file cannot be deleted."""
@@ -165,8 +181,8 @@ class LastKnown:
             return
         if self._results.use(query, answer.value, trio.current_time(), caller) is None and has_rows:
             self._metrics.count("mesh.discovery.not_stored")
-            text = "%s will fail without a server: the agent stores at most %d results with %d rows"
-            self._repeats.warning("full", text, _describe(query), RESULTS_MAX, ROWS_MAX)
+            text = "%s will fail without a server: the cache of lookups is full; see `mesh check`"
+            self._repeats.warning("full", text, _describe(query))
 
     def _follow(self, result: Result) -> None:
         """Start or stop following a result."""
@@ -189,7 +205,7 @@ class LastKnown:
         is_outdated = not answer.meta.known_leader and answer.meta.index < result.server_index
         if not result.is_kept or (result.has_value and is_outdated):
             return
-        self._results.receive(result, answer.value, answer.meta.index)
+        self._results.receive(result, answer.value, answer.meta.index, trio.current_time())
         result.is_followed = result.is_kept and answer.meta.known_leader
         self._save(result, "setting" if result.is_ahead else "instances")
         self._wake()
@@ -356,8 +372,11 @@ class LastKnown:
 
     def _tag_objection(self, query: ReadQuery[object], lookup: Lookup, age_s: float) -> str | None:
         age_s_max = self._settings.tag_cache_max_age_s
-        if age_s >= age_s_max and (lookup.by_tag or selects_by_tag(query)):
-            return f"a lookup by tag needs a result of the last {age_s_max:.0f} s (dns_config.tag_cache_max_age)"
+        if age_s >= age_s_max and (lookup.by_tag or may_select_role(query, self._settings.stable_tags)):
+            return (
+                f"a lookup by tag needs a result of the last {age_s_max:.0f} s (dns_config.tag_cache_max_age), "
+                "unless dns_config.stable_tags lists the tag"
+            )
         return None
 
     def rights(self, lookup: Lookup) -> AclAuthorizer | None:

@@ -11,7 +11,7 @@ All other reads, and those for which the stream is not ready, go to a server as 
 import random
 from collections.abc import Collection, Iterator
 from contextlib import contextmanager
-from typing import cast
+from typing import Literal, cast
 
 import trio
 
@@ -25,7 +25,8 @@ from mesh.subscriptions.subscriber import View
 from mesh.subscriptions.topics import is_subscribable
 from mesh.wire import encode
 
-CALLER_TOPICS_MAX = 1024  # for the API, its cache and DNS; further queries are RPC calls
+CALLER_TOPICS_MAX = 1024  # for the API and DNS; further queries are RPC calls
+CACHE_TOPICS_MAX = 4096  # the agent's other standing reads; a server still has room for those of 2,000 sidecars
 SIDECAR_TOPICS_MAX = 15_000
 STANDING_S = 600.0  # a standing read returns an unchanged result this rarely, because heartbeats verify the stream
 UNUSED_S = 60.0  # a topic without reads is unsubscribed after one to two times this
@@ -34,15 +35,17 @@ READY_S = 1.0  # how long a caller's blocking query waits for a subscription bef
 OWN_WRITES_S = 0.25  # how long stale reads wait for this agent's writes; DNS must not wait for an election
 MAX_STALE_S_MIN = 60.0  # a read that allows less is not served without a barrier; see `stale_after_s`
 
+_Reader = Literal["callers", "cache", "sidecars"]
+
 
 class _Slot:
     """A view with the reads that wait for it."""
 
-    __slots__ = ("changed", "for_sidecars", "readers", "used_at", "view")
+    __slots__ = ("changed", "first_reader", "readers", "used_at", "view")
 
-    def __init__(self, view: View, *, for_sidecars: bool) -> None:
+    def __init__(self, view: View, first_reader: _Reader) -> None:
         self.view = view
-        self.for_sidecars = for_sidecars
+        self.first_reader = first_reader  # whose limit it counts towards
         self.changed = trio.Event()
         self.readers = 0
         self.used_at = trio.current_time()
@@ -67,7 +70,11 @@ class Views:
         self._rng = rng
         self._hold_s = hold_s
         self._slots: dict[bytes, _Slot] = {}  # by encoded topic
-        self._counts = {False: 0, True: 0}  # of slots, by `for_sidecars`
+        self._room: dict[_Reader, int] = {
+            "callers": CALLER_TOPICS_MAX,
+            "cache": CACHE_TOPICS_MAX,
+            "sidecars": SIDECAR_TOPICS_MAX,
+        }
         self._read_once: set[bytes] = set()
         self._progress = trio.Event()
         self._status_changed = trio.Event()
@@ -90,7 +97,7 @@ class Views:
                     unused_s = trio.current_time() - slot.used_at
                     if not slot.readers and unused_s >= (REJECTED_S if slot.view.rejection else UNUSED_S):
                         del self._slots[key]
-                        self._counts[slot.for_sidecars] -= 1
+                        self._room[slot.first_reader] += 1
                         self._subscriber.remove(slot.view)
                         self._client.wake()
 
@@ -126,16 +133,15 @@ class Views:
             return None
         return Topic(cast(Query, query), token, isinstance(options, StandingRead) and options.for_sidecars)
 
-    def _slot(self, topic: Topic) -> _Slot | None:
+    def _slot(self, topic: Topic, reader: _Reader = "callers") -> _Slot | None:
         """Return the topic's slot, subscribing if necessary. Return None if it was rejected or a limit is reached."""
         key = encode(topic)
         slot = self._slots.get(key)
         if slot is None:
-            room = (SIDECAR_TOPICS_MAX if topic.for_sidecars else CALLER_TOPICS_MAX) - self._counts[topic.for_sidecars]
-            if room <= 0 or len(key) > TOPIC_BYTES_MAX:
+            if self._room[reader] <= 0 or len(key) > TOPIC_BYTES_MAX:
                 return None
-            slot = self._slots[key] = _Slot(View(topic, key), for_sidecars=topic.for_sidecars)
-            self._counts[topic.for_sidecars] += 1
+            slot = self._slots[key] = _Slot(View(topic, key), reader)
+            self._room[reader] -= 1
             self._subscriber.add(slot.view)
             self._client.wake()
         return None if slot.view.rejection else slot
@@ -214,7 +220,7 @@ class Views:
             self._read_once.add(key)
 
     async def _read_standing(self, topic: Topic, options: ReadOptions) -> IndexedResult[QueryResultT] | None:
-        slot = self._slot(topic)
+        slot = self._slot(topic, "sidecars" if topic.for_sidecars else "cache")
         if slot is None:
             return None
         view = slot.view

@@ -347,9 +347,14 @@ KEYS: dict[str, Key] = {
     ),
     "dns_config.soa.refresh": Key("integer", "SOA refresh interval in seconds.", "dns.soa_refresh_s", 0),
     "dns_config.soa.retry": Key("integer", "SOA retry interval in seconds.", "dns.soa_retry_s", 0),
+    "dns_config.stable_tags": Key(
+        "texts",
+        "Tags that never name a role, as `primary` would. `tag_cache_max_age` does not limit their lookups.",
+        "dns.stable_tags",
+    ),
     "dns_config.tag_cache_max_age": Key(
         "duration",
-        "With `use_cache`, the maximum age of the result that answers a lookup by tag.",
+        "With `use_cache`, the maximum age of the result that answers a lookup by a tag that could name a role.",
         "dns.tag_cache_max_age_s",
     ),
     "dns_config.udp_answer_limit": Key(

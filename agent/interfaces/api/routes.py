@@ -295,6 +295,7 @@ class Api:
             "default_policy": policies | {"acl": "" if acl.mode == "off" else acl.default},
             "join": self._cluster.join_statistics(),
             "expiry": host_expiry(self._host, self._cluster.time.unix_time_s()),
+            "discovery": self._last_known.statistics() if self._last_known else {},
         }
 
     async def _notes(self, backend: Datacenter, token: str) -> tuple[UsageRecord, ...]:

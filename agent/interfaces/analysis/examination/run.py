@@ -33,6 +33,7 @@ from agent.interfaces.analysis.checks.denied_requests import check_denied_reques
 from agent.interfaces.analysis.checks.expiry import check_expiry
 from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.internal_errors import check_internal_errors
+from agent.interfaces.analysis.checks.lookup_cache import check_lookup_cache
 from agent.interfaces.analysis.checks.outdated import Outdated, check_outdated
 from agent.interfaces.analysis.checks.overload import check_overload
 from agent.interfaces.analysis.checks.telemetry import check_exports
@@ -215,6 +216,7 @@ def _check_agent(queries: AgentQueries) -> Iterator[Finding]:
         yield from check_internal_errors(recent.errors)
     own, now = queries.cached("/v1/agent/self", cluster.AgentSelf), datetime.now(UTC)
     if own:
+        yield from check_lookup_cache(own.stats.get("discovery", {}))
         yield from cluster.check_own_certificate(own, now)
         if queries.is_here:
             yield from _check_https(own, now)

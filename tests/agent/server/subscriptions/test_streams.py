@@ -20,6 +20,7 @@ from mesh.model.command import AclDelete, AclModeSet, AclSet, KvDelete, KvSet, R
 from mesh.model.query import GetKv, ListKv, ListServiceHealth, ReadOptions, StandingRead
 from mesh.state import bulk
 from mesh.subscriptions.messages import BATCHES, REQUESTS, Request, Subscribe, Topic
+from mesh.subscriptions.subscriber import Subscriber
 from mesh.wire import encode
 from tests.support.agents.clusters import three_servers, until, world
 from tests.support.host.deadlines import DEADLINE_S
@@ -166,6 +167,22 @@ async def test_a_server_is_not_current_until_a_slow_entry_is_fully_applied(monke
         nursery.start_soon(finish_later)
         assert await server.cluster.subscriptions._freshness.confirm()
         assert not server.cluster.store.kv.rows
+
+
+async def test_cached_reads_do_not_use_up_the_subscriptions_of_callers(monkeypatch):
+    monkeypatch.setattr(views, "CALLER_TOPICS_MAX", 1)
+    async with world(expect=1) as cluster:
+        _, client = await cluster.start_server("s1"), await cluster.start_client("c1")
+        await client.write(KvSet("a"))
+        for number in range(3):
+            await client.backend.read(GetKv(str(number)), StandingRead())
+        subscribed = []
+        monkeypatch.setattr(
+            Subscriber, "add", lambda *args, add=Subscriber.add: subscribed.append(args[1]) or add(*args)
+        )
+        for key in "aabb":
+            await client.backend.read(GetKv(key), ReadOptions(consistency="stale"))
+        assert [view.encoded for view in subscribed] == [encode(Topic(GetKv("a"), None, False))]
 
 
 async def test_cached_reads_do_not_use_up_the_subscriptions_of_sidecars(monkeypatch):
