@@ -73,7 +73,7 @@ from agent.system.ticks import tick_after
 from agent.system.version import CONSUL_API_VERSION, VERSION, BuildInfo
 from agent.system.watchdog import run_watchdog
 from agent.upgrade.joining import check_after_join
-from mesh.errors import ConfigError, MeshError
+from mesh.errors import ConfigError, MeshError, Refused
 from mesh.gossip.links import is_linked
 
 if TYPE_CHECKING:  # only servers import `agent.server`, which takes 5 MiB
@@ -190,6 +190,15 @@ def _current_address(config: AgentConfig) -> str:
     return with_current_address(config, interface_addresses()).bind_address
 
 
+async def _is_shutting_down() -> bool:
+    try:
+        from agent.system.shutdown import is_shutting_down  # a start does not need its D-Bus client
+    except (ImportError, OSError) as error:  # as after an upgrade, which is followed by a restart
+        _LOG.warning("cannot tell whether this host is shutting down: %s", error)
+        return False
+    return await is_shutting_down()
+
+
 def _print_error(error: BaseException) -> None:
     text = str(error) or type(error).__name__
     if not isinstance(error, MeshError):
@@ -263,7 +272,8 @@ class Agent:
         """Callback that returns the address that a new start would bind."""
         self._stop_error: ConfigError | None = None
         self.checks_upgrade = False
-        self._rejoins = False  # keep the peer list after a graceful leave, to rejoin at the next start
+        self._has_stop_signal = False
+        self._leave_problem = ""  # why the leave is incomplete
         self._is_leaving = False
         self._is_serving = False
         self._ready_alone_at = math.inf
@@ -302,7 +312,7 @@ class Agent:
                 nursery.start_soon(self._handle_stop_signals, signals)
                 nursery.start_soon(self._report_start)
                 nursery.start_soon(run_watchdog)
-                probes = Probes(self._running, lambda: self._is_leaving or self._stop_requested.is_set())
+                probes = Probes(self._running, self._is_stopping)
                 probe_server = probes.server(self._config, self._runtime)
                 await probe_server.listen()
                 nursery.start_soon(probe_server.run)
@@ -315,7 +325,6 @@ class Agent:
     async def _serve(self) -> None:
         """Start all components, wait for a stop request, and stop them in reverse order."""
         config = await joined_by_token(self._config, self._runtime)
-        self._rejoins = config.rejoin_after_leave
         self._cluster = await self._make_cluster(config)
         joining = lan_joining(config, self._cluster.gossip, self._cluster.is_cut_off, self._cluster.seeds)
         self._cluster.look_first(lambda: joining.may_find_others)
@@ -332,7 +341,7 @@ class Agent:
         api = Api(config, cluster.runtime, cluster, host, self._read_cache, self.metrics, self._last_known, readers)
         routes = api.routes(
             self._make_events(host),
-            request_leave=self.leave,
+            request_leave=self._leave_on_request,
             reload=self.reload,
             reload_error=lambda: self._reload_error,
         )
@@ -572,25 +581,41 @@ class Agent:
 
     # -- stopping
 
-    async def leave(self) -> None:
-        """Leave the cluster gracefully. The agent then finishes the requests in flight and stops within 9 seconds."""
+    def _is_stopping(self) -> bool:
+        return self._is_leaving or self._has_stop_signal or self._stop_requested.is_set()
+
+    async def _leave_on_request(self, *, force: bool) -> None:
+        """Leave for a caller of the API. Raises Refused if that would end the quorum, or if the server still votes."""
+        if not (force or self._is_leaving or self._host.is_fenced) and (risk := await self._cluster.risk_of_leaving()):
+            raise Refused(f"{risk}. To stop this server anyway, run `mesh leave -force`")
+        await self.leave()
+        if self._leave_problem:
+            raise Refused(self._leave_problem)
+
+    async def leave(self, *, is_temporary: bool = False) -> None:
+        """Leave the cluster gracefully. The agent then finishes the requests in flight and stops within 9 seconds.
+
+        After a temporary or incomplete leave, the next start joins the last known members.
+        """
         self._scope.deadline = min(self._scope.deadline, trio.current_time() + STOP_DEADLINE_S)
         if not self._is_leaving and self._nursery is not None:
             self._is_leaving = True
             # Use the agent's nursery, so that a disconnecting API client cannot cancel the leave halfway.
-            self._nursery.start_soon(self._leave)
+            self._nursery.start_soon(partial(self._leave, is_temporary=is_temporary))
         await self._stop_requested.wait()
 
-    async def _leave(self) -> None:
+    async def _leave(self, *, is_temporary: bool) -> None:
         _LOG.info("leaving the cluster")
         self._host.stop_syncing()
         await self._host.pairs.flush()
         for joining in self._joining:
             joining.stop_looking()
         if not self._host.is_fenced:  # otherwise the cluster would remove the host that has this name
-            await self._cluster.leave()
-        for joining in () if self._rejoins else self._joining:
-            joining.forget()
+            self._leave_problem = await self._cluster.leave()
+        if self._leave_problem:
+            _LOG.warning("%s", self._leave_problem)
+        for joining in () if is_temporary or self._leave_problem else self._joining:
+            joining.record_leave()
         self._has_left = True
         self._stop_requested.set()
 
@@ -620,7 +645,7 @@ class Agent:
     async def _restart_after(self, change: Callable[[], Awaitable[str]]) -> None:
         """Stop without a leave once `change` returns its description, so that `run_agent` starts a new agent."""
         reason = await change()
-        if not (self._is_leaving or self._stop_requested.is_set()):
+        if not self._is_stopping():
             _LOG.warning("%s; restarting the agent", reason)
             self._scope.deadline = min(self._scope.deadline, trio.current_time() + STOP_DEADLINE_S)
             self.restarts = True
@@ -642,20 +667,30 @@ class Agent:
 
     async def _handle_stop_signals(self, signals: AsyncIterator[signal.Signals]) -> None:
         """Handle stop signals: shut down cleanly on the first, and immediately on the second."""
-        config = self._config
         first = await anext(signals)
         _LOG.info("caught signal: %s", first.name)
-        self.restarts = False
+        self.restarts, self._has_stop_signal = False, True
         self._scope.deadline = min(self._scope.deadline, trio.current_time() + STOP_DEADLINE_S)
         async with trio.open_nursery() as nursery:
-            graceful = config.leave_on_terminate if first is signal.SIGTERM else not config.skip_leave_on_interrupt
-            if graceful and self._nursery is not None:
-                nursery.start_soon(self.leave)
-            else:
-                self._stop_requested.set()
+            nursery.start_soon(self._stop_on_signal, first)
             second = await anext(signals)
             _LOG.warning("caught signal: %s again; stopping immediately", second.name)
             self._scope.cancel()
+
+    async def _stop_on_signal(self, number: signal.Signals) -> None:
+        config = self._config
+        leaves = config.leave_on_terminate if number is signal.SIGTERM else not config.skip_leave_on_interrupt
+        if self._nursery is None:
+            self._stop_requested.set()
+        elif leaves:
+            await self.leave()
+        elif leaves is None and await _is_shutting_down():
+            _LOG.info("this host or container is shutting down")
+            await self.leave(is_temporary=True)
+        else:
+            if not config.dev_mode:
+                _LOG.info("stopping without leaving the cluster; proxy workers keep serving until `mesh leave`")
+            self._stop_requested.set()
 
     # -- reloading
 

@@ -221,7 +221,12 @@ class ClientCluster(Cluster):
     async def retire(self) -> None:
         """Do nothing before shutdown, since a client agent has no leadership to transfer."""
 
-    async def leave(self) -> None:
-        """Announce by gossip that this agent is leaving the cluster, waiting at most 4 seconds for the broadcast."""
+    async def risk_of_leaving(self) -> str:
+        """Return why a leave could end the quorum, or "". That of a client agent never does."""
+        return ""
+
+    async def leave(self) -> str:
+        """Announce the leave by gossip, within 4 seconds. Return why it is incomplete, or ""."""
         with trio.move_on_after(GOSSIP_LEAVE_DEADLINE_S):
             await self.gossip.leave()
+        return ""

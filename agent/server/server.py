@@ -815,10 +815,18 @@ class ServerCluster(Cluster):
         self.limits.reload(limits)
         self.rpc.connections_per_ip_max = limits.rpc_max_conns_per_client
 
-    async def leave(self) -> None:
-        """Leave the cluster: transfer leadership, announce the leave by gossip, and wait to be removed from Raft."""
+    async def risk_of_leaving(self) -> str:
+        """Return why a leave could end the quorum, or ""."""
+        if self.leadership.revocation or (self._config.dev_mode and len(self.raft.status.voters) <= 1):
+            return ""
+        return await departure.risk_of_leaving(self.raft, self.backend, self.node_id, self.members())
+
+    async def leave(self) -> str:
+        """Leave gossip and Raft. Return why that is incomplete, or ""."""
         pools = [self.gossip] if self.wan is None else [self.wan.gossip, self.gossip]
-        await departure.leave(self.raft, self._leader, pools, (self._config.advertise_address, self.rpc_port))
+        return await departure.leave(
+            self.raft, self._leader, pools, self.node_id, (self._config.advertise_address, self.rpc_port)
+        )
 
     async def retire(self) -> None:
         """Prepare to stop: transfer leadership, then give the RPC calls in flight a short time to finish."""

@@ -46,9 +46,6 @@ class _NoGossip(GossipDriver):
     async def query(self, *_args: object, **_options: object) -> QueryResult:
         raise Unreachable(_REASON)
 
-    async def leave(self) -> None:
-        _LOG.warning("cannot announce the leave: %s; run `mesh force-leave` on another host", _REASON)
-
 
 class SuspendedServer(ClientCluster):
     """The cluster components of a suspended server. Every call that needs a server fails immediately."""
@@ -60,6 +57,12 @@ class SuspendedServer(ClientCluster):
         self.suspension = _REASON
         self.backend.is_alone = lambda: True
         self.backend.no_servers_text += f": {_REASON}"
+
+    async def risk_of_leaving(self) -> str:
+        return f"{_REASON}, so it cannot leave the voters; free up space there first"
+
+    async def leave(self) -> str:
+        return f"cannot announce the leave: {_REASON}. It stops; run `mesh force-leave` on another host"
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Authorize this host's own requests until cancelled."""

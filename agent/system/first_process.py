@@ -10,6 +10,7 @@ import signal
 import sys
 import time
 from collections.abc import Callable, Iterator
+from pathlib import Path
 
 from agent.system.progress import timeout_steps
 
@@ -18,6 +19,24 @@ STEADY_S = 60.0  # an agent killed sooner is left to the container runtime, whic
 BEAT_S = 1.0
 MISSED_BEATS_MAX = 20  # well before kubelet's liveness probe restarts the container, and the workers with it
 _STOPS = frozenset((signal.SIGTERM, signal.SIGINT, signal.SIGQUIT))
+# As PID 1, these programs run one command and exit with it.
+_MINIMAL_INITS = frozenset(("catatonit", "docker-init", "dumb-init", "podman-init", "tini", "tini-static"))
+_children: set[int] = set()  # in a child of `leave_to_child`, its own ID
+
+
+def is_main_process() -> bool:
+    """Return whether this process is the command of a container, whose other processes end with it."""
+    own = os.getpid()
+    if own == 1 or own in _children:
+        return True
+    try:
+        init = Path("/proc/1/comm").read_text(errors="replace").strip()
+        if os.getppid() == 0:  # the runtime has started it, in a pod whose containers share their process IDs
+            return init == "pause"
+        # The init's later children are orphans.
+        return init in _MINIMAL_INITS and Path("/proc/1/task/1/children").read_text().split()[:1] == [str(own)]
+    except OSError:
+        return False
 
 
 def leave_to_child() -> Callable[[], None]:
@@ -38,6 +57,7 @@ def leave_to_child() -> Callable[[], None]:
         pulse = _Pulse()
         child = os.fork()
         if child == 0:
+            _children.add(os.getpid())
             signal.pthread_sigmask(signal.SIG_SETMASK, before)
             return pulse.beat
         status, is_wanted = _supervise_child(child, awaited, pulse)

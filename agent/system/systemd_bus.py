@@ -83,6 +83,12 @@ class SystemdBus:
         results = (() if _error(response) in _ABSENT else _results(response) for response in self._exchange(calls))
         return [result[0][1] if result else None for result in results]
 
+    def system_state(self) -> str:
+        """Return the state that `systemctl is-system-running` prints."""
+        manager = _MANAGER.with_interface("org.freedesktop.DBus.Properties")
+        (response,) = self._exchange([new_method_call(manager, "Get", "ss", (_MANAGER.interface, "SystemState"))])
+        return str(_results(response)[0][1])
+
     def _exchange(self, calls: Sequence[Message]) -> list[Message]:
         results = []
         for first in range(0, len(calls), _CALLS_MAX):
@@ -130,6 +136,17 @@ def with_systemd(work: Callable[[SystemdBus], T]) -> T:
             if not (is_expected_back and has_systemd() and time.monotonic() < deadline):
                 raise Refused(f"cannot reach systemd: {error.strerror or error}") from error
         time.sleep(_RETRY_S)
+
+
+def is_system_stopping() -> bool:
+    """Return whether systemd is shutting the host down. Raises OSError or Refused."""
+    try:
+        with closing(_connect()) as bus:
+            return bus.system_state() == "stopping"
+    except ConnectionError:
+        if not os.geteuid():  # systemd is executing itself again
+            raise
+        return True  # the system bus has stopped, and only during a shutdown does a connection not start it again
 
 
 def _connect() -> SystemdBus:

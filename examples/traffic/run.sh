@@ -25,7 +25,7 @@ erase() {
     set +e
     jobs -p | xargs -r kill
     if [[ -e /etc/mesh.d/agent.json ]]; then # otherwise `mesh init` has failed, and any running agent is not ours
-        mesh leave
+        mesh leave -force
         if has_unit; then systemctl disable --now mesh; fi
         flock --timeout 60 /var/lib/mesh/agent.lock true || fail "The agent did not stop. Stop it, and empty ${folders[*]}."
     fi

@@ -15,6 +15,7 @@ class Snapshot(msgspec.Struct, frozen=True):
     peers: Mapping[str, str] = {}
     clocks: Clocks = Clocks()
     servers: Mapping[str, str] = {}  # also the failed ones; Serf ignores their lines
+    has_left: bool = False  # the rest then applies only to a member that rejoins after a leave
 
 
 def encode_snapshot(snapshot: Snapshot) -> str:
@@ -22,12 +23,17 @@ def encode_snapshot(snapshot: Snapshot) -> str:
     clocks = snapshot.clocks
     lines = [f"alive: {name} {address}" for name, address in snapshot.peers.items()]
     lines += [f"server: {name} {address}" for name, address in snapshot.servers.items()]
-    lines += [f"clock: {clocks.members}", f"event-clock: {clocks.events}", f"query-clock: {clocks.queries}", ""]
-    return "\n".join(lines)
+    lines += [f"clock: {clocks.members}", f"event-clock: {clocks.events}", f"query-clock: {clocks.queries}"]
+    lines += ["leave"] if snapshot.has_left else []
+    return "\n".join((*lines, ""))
 
 
-def decode_snapshot(text: str) -> Snapshot:
-    """Replay the lines of a snapshot file and return the resulting state. Unknown lines are ignored."""
+def decode_snapshot(text: str, *, rejoins: bool = False) -> Snapshot:
+    """Replay the lines of a snapshot file and return the resulting state. Unknown lines are ignored.
+
+    A leave discards the lines before it, unless the member `rejoins`.
+    """
+    has_left = False
     peers: dict[str, str] = {}
     servers: dict[str, str] = {}
     times: dict[str, int] = {}
@@ -43,7 +49,9 @@ def decode_snapshot(text: str) -> Snapshot:
             case "clock" | "event-clock" | "query-clock":
                 if value.isascii() and value.isdigit() and len(value) <= 19:
                     times[kind] = min(int(value), LAMPORT_MAX)
+            case "leave" if rejoins:
+                has_left = True
             case "leave":
                 peers, servers, times = {}, {}, {}
     clocks = Clocks(times.get("clock", 0), times.get("event-clock", 0), times.get("query-clock", 0))
-    return Snapshot(peers, clocks, servers)
+    return Snapshot(peers, clocks, servers, has_left)

@@ -119,7 +119,7 @@ def test_a_majority_of_the_servers_is_down(three):
     for server in others:
         server.kill()
     assert mesh(first, "check").output.startswith("failure: cluster: leader")  # also if it is lost during the check
-    assert "start the agent on s2, s3" in first_finding(first, "quorum is lost, because 2 of 3 servers are down")
+    assert "start the agent on s2, s3" in first_finding(first, "quorum is lost, because 2 of 3 voters are down")
     for server in others:
         start(server)
     passes(first, without="failure tolerance")

@@ -193,7 +193,7 @@ def test_a_lost_pod_becomes_critical_and_can_be_removed_and_one_that_leaves_is_d
     )
     wait_until(lambda: fleet.vm.health(lost.name) == fleet.vm.health(leaving.name) == ["passing"])
     lost.freeze()
-    assert leaving.stop() == 0
+    assert leaving.leave() == 0
     wait_until(lambda: (fleet.vm.health(lost.name), fleet.vm.health(leaving.name)) == (["critical"], []))
     for one in (fleet.vm, *fleet.servers):  # each notices the failure by its own timer
         wait_until(lambda one=one: one.statuses().items() >= {lost.name: 4, leaving.name: 3}.items())

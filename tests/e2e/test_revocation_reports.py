@@ -15,7 +15,7 @@ from tests.support.resources.security_resources import DENY_ALL, manifest
 pytestmark = pytest.mark.extended
 
 ROOT_TOKEN = "5f0c6a52-8a4e-4b0c-9d57-1c2e3f4a5b6c"
-QUICK_LEAVE = {"gossip_lan": {"leave_propagate_delay": "0s"}}
+QUICK_LEAVE = {"leave_on_terminate": True, "gossip_lan": {"leave_propagate_delay": "0s"}}
 
 
 def mesh(agent: AgentProcess, *args: str, token: str = ROOT_TOKEN, stdin: str = "") -> str:

@@ -111,7 +111,7 @@ def test_a_host_with_only_a_join_token_rejoins_after_a_restart(start: Start):
     server = start("s1", "-dev", f"-encrypt={GOSSIP_KEY}")
     token = run_mesh(server, "secure", "-enforce").stdout.strip()
     client = start("c1", f"-join-token={run_mesh(server, 'join-token', 'create', token=token).stdout.strip()}")
-    client.stop()
+    client.leave()
     wait_until(lambda: members(server, token)["c1"][0] == "left")
     client.flags = ()
     client.start()

@@ -330,7 +330,7 @@ def test_an_instance_that_leaves_gracefully_fails_no_request(world, load):
 def test_an_agent_that_leaves_costs_no_request_and_its_own_host_still_calls_others(world, load):
     other = world.cluster.clients[1]
     for agent in (other, world.web):
-        assert agent.stop() == 0
+        assert agent.leave() == 0
         load.wait(100)
         assert world.ask()[0] == 200  # the worker of the host that left is on its own now, outbound last
         agent.start()

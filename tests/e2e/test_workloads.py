@@ -429,7 +429,7 @@ def test_a_stopped_service_starts_on_its_port_after_the_host_has_restarted_witho
     client.call("GET", "/v1/mesh/propagation")
     world.server.agent.kill()
     try:
-        client.agent.stop()
+        client.agent.leave()
         client.agent.kill_workers()
         with world.client_host.entered():
             client.agent.start()
@@ -701,7 +701,7 @@ def test_an_open_port_is_captured_and_outdated_rules_cause_no_plaintext_call(wor
         folder = world.client.agent.log.parent
         wait_until(lambda: any("or has left the mesh" in log.read_text() for log in folder.rglob("*.log")))
         agent = world.client.agent
-        agent.stop()
+        agent.leave()
         agent.kill_workers()
         with world.client_host.entered():
             agent.start()

@@ -182,7 +182,7 @@ def record_secured(folder: Path, sources: Path, target: Path) -> None:
             client.wait_ready()
             wait_until(lambda: (client.data_dir / "agent-identity.json").exists(), why=client.log.read_text)
         finally:
-            client.stop()
+            client.leave()
         wait_until(lambda: agent.writes() and has_snapshot(agent))  # unlike a backup, it has the client's key
         (target / "secured.snap").write_bytes(fill_secured(agent))
 

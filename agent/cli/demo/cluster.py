@@ -133,6 +133,7 @@ class Cluster:
             "retry_join": [f"127.0.0.1:{self.agents[name].serf_port}" for name in SERVERS],
             "retry_interval": "1s",
             "encrypt": self._gossip_key,
+            "leave_on_terminate": not is_server,
             "gossip_lan": {"leave_propagate_delay": "0s"},  # agents leave only when the whole demo stops
             "acl": {"tokens": {"agent": self.token}},
             "default_intention_policy": "deny",

@@ -83,10 +83,15 @@ def _tags(member: dict[str, Json]) -> dict[str, str]:
 
 
 @click.command(cls=GoCommand)
+@click.option("-force", is_flag=True, help="Stop a server even if that ends the quorum.")
 @api_flags
-def leave(**_: object) -> None:
-    """Make the agent leave the cluster gracefully and stop."""
-    connect().put("/v1/agent/leave")
+def leave(*, force: bool, **_: object) -> None:
+    """Make the agent leave the cluster gracefully and stop.
+
+    A server keeps running if the other voters would have no quorum. The command also fails if a server has stopped,
+    but is still a voter.
+    """
+    connect().put("/v1/agent/leave", {"force": "1"} if force else None)
     click.echo("Graceful leave complete")
 
 

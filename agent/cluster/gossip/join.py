@@ -256,9 +256,9 @@ class Joining:
         if self._redial_s:
             await self._while_cut_off(self._interval_s, self._dial_configured)
 
-    def forget(self) -> None:
-        """Delete the saved peers, because this agent is leaving the pool."""
-        self._last_run.forget()
+    def record_leave(self) -> None:
+        """Keep the next start from joining the saved peers, unless it has `rejoin_after_leave`."""
+        self._last_run.record_leave()
 
 
 def lan_joining(
@@ -269,7 +269,14 @@ def lan_joining(
     own = (config.advertise_address, port), (config.bind_address, port)
     return Joining(
         gossip,
-        LastRun(gossip, config.data_dir, "linked" if config.is_linked else "local", own, is_cut_off),
+        LastRun(
+            gossip,
+            config.data_dir,
+            "linked" if config.is_linked else "local",
+            own,
+            is_cut_off,
+            rejoins=config.rejoin_after_leave,
+        ),
         at_start=without_own(config.start_join, own, default_port=port),
         again=without_own(config.retry_join, own, default_port=port),
         interval_s=config.retry_interval_s,
@@ -293,7 +300,7 @@ def wan_joining(config: AgentConfig, gossip: GossipDriver) -> Joining:
 
     return Joining(
         gossip,
-        LastRun(gossip, config.data_dir, "remote", own, is_cut_off),
+        LastRun(gossip, config.data_dir, "remote", own, is_cut_off, rejoins=config.rejoin_after_leave),
         at_start=without_own(config.start_join_wan, own, default_port=port),
         again=without_own(config.retry_join_wan, own, default_port=port),
         interval_s=config.retry_interval_wan_s,

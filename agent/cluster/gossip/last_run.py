@@ -4,6 +4,7 @@ import logging
 import math
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from itertools import count, islice
 from pathlib import Path
 
@@ -40,11 +41,11 @@ def _snapshot_path(data_dir: str, pool: str) -> Path | None:
     return Path(data_dir) / "serf" / f"{pool}.snapshot" if data_dir else None
 
 
-def _load_snapshot(path: Path | None) -> Snapshot:
+def _load_snapshot(path: Path | None, *, rejoins: bool = False) -> Snapshot:
     if path is None:
         return Snapshot()
     try:
-        return decode_snapshot(path.read_text("utf-8", "replace"))
+        return decode_snapshot(path.read_text("utf-8", "replace"), rejoins=rejoins)
     except FileNotFoundError:
         return Snapshot()
     except OSError as error:
@@ -53,8 +54,8 @@ def _load_snapshot(path: Path | None) -> Snapshot:
 
 
 def knows_peers(data_dir: str) -> bool:
-    """Return whether the agent's previous run saved any LAN peers that it can rejoin."""
-    return bool(_load_snapshot(_snapshot_path(data_dir, "local")).peers)
+    """Return whether the agent's previous run saved any LAN peers that it can rejoin, even if it has left."""
+    return bool(_load_snapshot(_snapshot_path(data_dir, "local"), rejoins=True).peers)
 
 
 def saved_peers(data_dir: str, pool: str) -> list[Address]:
@@ -84,8 +85,8 @@ def _addresses(members: Iterable[Member], former: Mapping[str, str]) -> dict[str
 class LastRun:
     """Serf's snapshot file: the live members and the Lamport clocks of the previous run.
 
-    A restarted agent uses the members to rejoin, and the clocks to skip events that it has already seen. The file is
-    deleted after a graceful leave, so that the agent does not rejoin automatically.
+    A restarted agent uses the members to rejoin, and the clocks to skip events that it has already seen. After a
+    graceful leave, it does so only with `rejoin_after_leave`.
 
     Gossip forgets a failed member after three days. While `is_cut_off` is true, only those that left are dropped.
     """
@@ -97,18 +98,21 @@ class LastRun:
         pool: str,
         own: Sequence[tuple[str, int]],
         is_cut_off: Callable[[], bool] = bool,
+        *,
+        rejoins: bool = False,
     ) -> None:
         """Load the Serf snapshot file from `data_dir`, and restore its Lamport clocks in the driver `gossip`.
 
         The driver must not be running yet. `pool` is "local" for the LAN pool or "remote" for the WAN pool, or
         "linked" for a linked agent, whose peers are the servers' RPC addresses. `own` is the list of this agent's
-        own addresses, which are never saved as peers.
+        own addresses, which are never saved as peers. `rejoins` is `rejoin_after_leave`.
         """
         self._gossip = gossip
         self._path = _snapshot_path(data_dir, pool)
         self._own = own
         self.is_cut_off = is_cut_off
-        self._known = self._saved = _load_snapshot(self._path)
+        self._known = self._saved = _load_snapshot(self._path, rejoins=rejoins)
+        self._has_left = False
         self._has_failed = False  # the latest write
         gossip.member_events.add(self._handle_event)
         gossip.resume(self._known.clocks)
@@ -178,6 +182,7 @@ class LastRun:
             _addresses(peers, known.peers if is_cut_off or not peers else {}),
             self._gossip.clocks(),
             _addresses(servers, known.servers if is_cut_off else {}),
+            self._has_left,
         )
         return self._known
 
@@ -189,15 +194,14 @@ class LastRun:
             path.parent.mkdir(mode=0o700, exist_ok=True)
             replace_file(path, encode_snapshot(snapshot).encode(), durable=snapshot.servers != self._saved.servers)
             self._saved, self._has_failed = snapshot, False
-            if self._path is None:
-                path.unlink()  # the agent has left meanwhile
         except OSError as error:
             text = "%s cannot be written; this agent may not rejoin automatically after a restart: %s"
             _LOG.log(logging.DEBUG if self._has_failed else logging.WARNING, text, path, error)
             self._has_failed = True
+            if snapshot.has_left:  # the former file would undo the leave
+                with suppress(OSError):
+                    path.unlink()
 
-    def forget(self) -> None:
-        """Delete the snapshot file and stop updating it, because this agent is leaving the pool."""
-        if self._path is not None:
-            self._path.unlink(missing_ok=True)
-            self._path = None
+    def record_leave(self) -> None:
+        """Note that this agent has left the pool, which `run` then saves."""
+        self._has_left = True

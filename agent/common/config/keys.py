@@ -415,7 +415,10 @@ KEYS: dict[str, Key] = {
     "http_config.block_endpoints": Key("texts", "Path prefixes that the HTTP API blocks.", "blocked_endpoints"),
     "http_config.response_headers": Key("text_map", "Headers added to every HTTP API response.", "response_headers"),
     "leave_on_terminate": Key(
-        "boolean", "Leave the cluster gracefully on SIGTERM. The default is false on servers.", "leave_on_terminate"
+        "boolean",
+        "Leave the cluster gracefully on SIGTERM. By default, a client leaves only if its host or container is "
+        "shutting down, and a server never does.",
+        "leave_on_terminate",
     ),
     "limits.http_max_conns_per_client": Key(
         "integer",
@@ -592,7 +595,7 @@ KEYS: dict[str, Key] = {
     "recursors": Key("texts", "Upstream DNS servers for names in other domains.", "dns.recursors"),
     "rejoin_after_leave": Key(
         "boolean",
-        "Rejoin the cluster at start, even after a graceful leave.",
+        "Join the last known members at start, even after a graceful leave.",
         "rejoin_after_leave",
     ),
     "retry_interval": Key("duration", "Time between attempts to join.", "retry_interval_s", 0.001),

@@ -246,7 +246,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     syslog_facility: str = "LOCAL0"
     dev_mode: bool = False
     ui: Ui = Ui()
-    leave_on_terminate: bool = True  # False on servers
+    leave_on_terminate: bool | None = None  # None: if the host or container is shutting down; False on servers
     skip_leave_on_interrupt: bool = False  # True on servers
     default_intention_policy: DefaultPolicy = "allow"  # see `own_intention_policy`
     sets_intention_policy: bool = False

@@ -67,7 +67,7 @@ from agent.interfaces.api.discovery.health import HealthApi
 from agent.interfaces.api.discovery.internal_ui import InternalUiApi
 from agent.interfaces.api.discovery.prepared_queries import PreparedQueriesApi
 from agent.interfaces.api.discovery.virtual_ips import VirtualIpsApi
-from agent.interfaces.api.local.agent_api import AgentApi
+from agent.interfaces.api.local.agent_api import AgentApi, RequestLeave
 from agent.interfaces.api.local.connect import AgentConnectApi
 from agent.interfaces.api.local.drain import wait_until_idle
 from agent.interfaces.api.local.internal_errors import InternalErrorsApi
@@ -168,7 +168,7 @@ class Api:
         self,
         events: UserEvents,
         *,
-        request_leave: Callable[[], Awaitable[None]],
+        request_leave: RequestLeave,
         reload: Callable[[], Awaitable[str]],
         reload_error: Callable[[], str] = str,
     ) -> tuple[Route, ...]:

@@ -70,6 +70,34 @@ def test_the_first_finding_names_why_the_cluster_is_unusable(agent, members, lea
     assert fix in first.fix
 
 
+@pytest.mark.parametrize(
+    ("voters", "alive", "cause", "fix"),
+    [
+        ("123", "1", "2 of 3 voters are down: 10.0.0.2:8300, 10.0.0.3:8300; n1, n2 cannot", "raft recover` on s1"),
+        ("12345", "12", "3 of 5 voters are down", "stop s1, s2, list them in raft/peers.json"),
+        ("123", "", "3 of 3 voters are down", "restore a backup"),
+        ("123", "12", "have not elected one", "an election takes seconds"),
+    ],
+)
+def test_only_voters_count_towards_the_quorum(voters, alive, cause, fix):
+    raft = [connection.RaftServer(node_id=one, address=f"10.0.0.{one}:8300", voter=True) for one in voters]
+    members = [*(server(f"s{one}", id=one, cid="c") for one in alive), server("n1", id="a"), server("n2", id="b")]
+    (finding,) = check_connection(own(), members, "", raft)
+    assert cause in finding.text
+    assert fix in finding.fix
+
+
+def test_a_server_without_data_is_no_voter_even_if_the_raft_configuration_is_unknown():
+    members = [
+        server("s1", cid="c"),
+        *(server(name, FAILED, cid="c") for name in ("s2", "s3")),
+        server("a"),
+        server("b"),
+    ]
+    (finding,) = check_connection(own(), members, "")
+    assert "2 of 3 voters are down: s2, s3" in finding.text
+
+
 def test_a_failed_join_matters_only_while_the_agent_is_alone_and_meant_to_join():
     def levels(agent, *members):
         return [one.level for one in check_connection(agent, members, "10.0.0.2:8300")]

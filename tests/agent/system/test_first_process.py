@@ -6,6 +6,8 @@ import subprocess
 import sys
 from pathlib import Path
 
+import pytest
+
 from tests.support.host.needs import needs
 
 SCRIPT = """
@@ -83,3 +85,21 @@ def test_a_killed_agent_is_restarted_beside_its_workers_a_limited_number_of_time
 def test_a_hung_agent_is_replaced_beside_its_workers():
     with in_container(script=HUNG_SCRIPT) as container:
         assert container.wait(60) == 7
+
+
+@needs_namespaces
+@pytest.mark.parametrize(("init", "expected"), [("docker-init", "True False"), ("supervisord", "False False")])
+def test_only_the_first_child_of_a_minimal_init_is_the_containers_main_process(init, expected):
+    script = """
+import os, sys
+from agent.system.first_process import is_main_process
+with open("/proc/self/comm", "w") as name:
+    name.write(sys.argv[1])
+for _ in range(2):
+    if not (child := os.fork()):
+        print(is_main_process(), flush=True)
+        os._exit(0)
+    os.waitid(os.P_PID, child, os.WEXITED | os.WNOWAIT)  # it remains a child
+"""
+    with in_container(init, script=script) as container:
+        assert container.stdout.read().split() == expected.split()

@@ -63,3 +63,24 @@ def test_a_host_without_systemd_has_no_units_to_follow(tmp_path, monkeypatch):
     assert systemd.follow_units(("mesh-run-*.scope",), {}) == {}
     with pytest.raises(Refused, match="cannot reach systemd"):
         systemd.show_units(("web.service",))
+
+
+@pytest.mark.parametrize("state", ["running", "degraded", "stopping"])
+def test_the_host_is_shutting_down_only_in_the_state_stopping(tmp_path, monkeypatch, state):
+    def respond(call):
+        assert call.body == ("org.freedesktop.systemd1.Manager", "SystemState")
+        return new_method_return(call, "v", (("s", state),))
+
+    with connected(tmp_path / "s", respond) as bus:
+        monkeypatch.setattr(systemd_bus, "_connect", lambda: bus)
+        assert systemd_bus.is_system_stopping() is (state == "stopping")
+
+
+def test_a_stopped_system_bus_shows_a_shutdown_and_a_missing_one_does_not(tmp_path, monkeypatch):
+    monkeypatch.setattr("os.geteuid", lambda: 1000)
+    monkeypatch.setattr(systemd_bus, "SYSTEM_BUS", tmp_path / "bus")
+    with pytest.raises(FileNotFoundError):
+        systemd_bus.is_system_stopping()
+    with socket.socket(socket.AF_UNIX) as stopped:
+        stopped.bind(str(tmp_path / "bus"))
+    assert systemd_bus.is_system_stopping()

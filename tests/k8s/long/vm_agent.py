@@ -31,6 +31,7 @@ class VmAgent:
         self.folder.mkdir()
         self.log, config = self.folder / "agent.log", self.folder / "agent.json"
         own = {"node_name": host.name, "bind_addr": host.address, "data_dir": str(self.folder / "data")}
+        own |= {"leave_on_terminate": True}
         own |= {"proxy_workers": 1, "proxy_drain_on_leave": True, "proxy_drain_time": "2s", "ports": {"grpc": 8502}}
         config.write_text(json.dumps(own | settings))
         stack.enter_context(host.running_agent(self.folder))

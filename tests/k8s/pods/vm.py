@@ -109,6 +109,7 @@ def _agent_settings(folder, service, upstream):
         "data_dir": str(folder / "data"),
         "join_token": re.search(r"mesh1\.\S+", mesh("join-token", "create"))[0],
         "proxy_workers": 1,
+        "leave_on_terminate": True,
         "proxy_drain_on_leave": True,
         "proxy_drain_time": "2s",
         "service": {"name": service, "ports": ports, "token": token, "connect": {"sidecar_service": {"proxy": proxy}}},

@@ -25,6 +25,12 @@ def test_a_serf_snapshot_is_read_line_by_line():
     assert decode_snapshot(SERF + "leave\n") == Snapshot()
 
 
+def test_only_a_member_that_rejoins_keeps_its_peers_after_a_leave():
+    left = Snapshot({"web-1": "10.0.0.1:8301"}, Clocks(3, 2, 1), has_left=True)
+    assert decode_snapshot(encode_snapshot(left)) == Snapshot()
+    assert decode_snapshot(encode_snapshot(left), rejoins=True) == left
+
+
 @given(st.dictionaries(st.from_regex(r"[a-z.-]{1,9}", fullmatch=True), st.just("10.0.0.1:1")), times, times, times)
 def test_a_snapshot_round_trips(peers, members, events, queries):
     snapshot = Snapshot(peers, Clocks(members, events, queries))

@@ -160,6 +160,10 @@ class AgentProcess:
             self._process.kill()
             self._process.wait()
 
+    def leave(self) -> int:
+        """Make a client leave and end its workers, as Ctrl-C does. Return the exit status."""
+        return self.stop(signal.SIGINT)
+
     def freeze(self) -> None:
         """Stops it as a host does that is suspended: its connections stay open, and nothing answers."""
         self.running.send_signal(signal.SIGSTOP)
@@ -337,10 +341,10 @@ class Cluster:
             agent.wait_ready()
 
     def stop(self) -> None:
-        """Stop all agents with SIGTERM, the clients first, and assert that each exits cleanly."""
+        """Interrupt all agents, so that the clients leave first, and assert that each exits cleanly."""
         for group in (self.clients, self.servers):
             for agent in group:
-                agent.running.send_signal(signal.SIGTERM)
+                agent.running.send_signal(signal.SIGINT)
             for agent in group:
                 status = agent.running.wait(DEADLINE_S)
                 assert status == 0, f"{agent.name} ended with status {status}"

@@ -40,6 +40,7 @@ def write_defaults(data_dir: Path, address: str, more: Mapping[str, object]) -> 
         "ports": {"dns": -1, "metrics": -1},
         "telemetry": {"prometheus_retention_time": "1m"},  # for `rejections`
         "acl": {"tokens": {"agent_recovery": token}},
+        "leave_on_terminate": True,  # the workers end with the container, also in a pod with the node's process IDs
         "proxy_drain_on_leave": True,
         "proxy_drain_time": DRAIN_TIME,
         "retry_interval": "2s",

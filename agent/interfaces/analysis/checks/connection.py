@@ -53,11 +53,27 @@ class Metrics(msgspec.Struct, rename="pascal", frozen=True):
     gauges: tuple[Gauge, ...]
 
 
-def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: str | None) -> Iterator[Finding]:
+class RaftServer(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A server in /v1/operator/raft/configuration."""
+
+    node_id: str = msgspec.field(name="ID")
+    address: str
+    voter: bool
+
+
+class RaftConfiguration(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """The response of /v1/operator/raft/configuration."""
+
+    servers: tuple[RaftServer, ...]
+
+
+def check_connection(
+    own: AgentSelf | None, members: Sequence[Member], leader: str | None, raft: Sequence[RaftServer] = ()
+) -> Iterator[Finding]:
     """Check that the agent has joined a cluster that has a leader, and name the cause if not.
 
     `leader` is "" if the cluster has no leader, and None if no server responded. `own` is None and `members` is empty
-    if the token may not read them.
+    if the token may not read them. `raft` is the Raft configuration that a server has, if it is known.
     """
     join = own.stats.get("join", {}) if own else {}
     if revocation := join.get("revocation"):
@@ -109,7 +125,7 @@ def check_connection(own: AgentSelf | None, members: Sequence[Member], leader: s
     elif leader or not servers:
         yield check_leader(leader)
     else:
-        text, fix = _why_no_leader([one for one in servers if one.tags.get(REPLICA_TAG) != "1"])
+        text, fix = _why_no_leader([one for one in servers if one.tags.get(REPLICA_TAG) != "1"], _voters(servers, raft))
         yield Finding.of(
             kinds.NO_LEADER, f"no leader, so writes fail: {text}", fix, *node_refs(_names(servers, _FAILED))
         )
@@ -193,10 +209,25 @@ def _check_no_server(servers: Sequence[Member], *, is_alone: bool, is_known: boo
     return Finding.of(kinds.NO_SERVER, text, fix, *node_refs((*alive, *failed)))
 
 
-def _why_no_leader(servers: Sequence[Member]) -> tuple[str, str]:
+def _voters(servers: Sequence[Member], raft: Sequence[RaftServer]) -> list[Member]:
+    """Return the voters. One whose ID gossip does not know is failed, and is named by its address."""
+    if raft:
+        by_id = {one.tags.get("id"): one for one in servers}
+        return [by_id.get(one.node_id) or Member(one.address, _FAILED, {}) for one in raft if one.voter]
+    with_data = (one for one in servers if one.tags.get(CLUSTER_TAG) and one.tags.get(REPLICA_TAG) != "1")
+    return [one for one in with_data if one.status in (_ALIVE, _FAILED)]
+
+
+def _recovery(survivors: Sequence[str]) -> str:
+    if len(survivors) > 1:
+        return f"stop {list_names(survivors)}, list them in raft/peers.json on each, and start them"
+    return f"run `mesh operator raft recover` on {survivors[0]}" if survivors else "restore a backup"
+
+
+def _why_no_leader(servers: Sequence[Member], voters: Sequence[Member]) -> tuple[str, str]:
     """Return the cause and the fix for a cluster without a leader, given its servers other than read replicas."""
-    alive, failed = _names(servers, _ALIVE), _names(servers, _FAILED)
-    if not any(one.tags.get(CLUSTER_TAG) for one in servers) and not failed:  # no server has Raft state yet
+    failed = _names(servers, _FAILED)
+    if not any(one.tags.get(CLUSTER_TAG) for one in servers) and not (failed or voters):  # no server has Raft state
         expected = {one.name: one.tags["expect"] for one in servers if one.status == _ALIVE and "expect" in one.tags}
         if not expected:
             return "no server sets bootstrap_expect", "restart the servers with -bootstrap-expect=NUMBER_OF_SERVERS"
@@ -207,11 +238,17 @@ def _why_no_leader(servers: Sequence[Member]) -> tuple[str, str]:
         if count.isdecimal() and len(expected) < int(count):
             text = f"bootstrap_expect is {count}, but only {len(expected)} joined: {list_names(sorted(expected))}"
             return text, f"start the other servers with -bootstrap-expect={count} and a -retry-join to these"
-    if failed and len(failed) >= len(alive):
-        text = f"quorum is lost, because {len(failed)} of {len(failed) + len(alive)} servers are down"
-        return f"{text}: {list_names(failed)}", f"start the agent on {list_names(failed)}, or restore a backup"
-    text = f"the running servers ({list_names(alive)}) have not elected one"
-    return text, "an election takes seconds; if this lasts, start missing servers and run `mesh check` on each"
+    alive, down = _names(voters, _ALIVE), sorted(one.name for one in voters if one.status != _ALIVE)
+    if down and len(down) >= len(alive):
+        text = f"quorum is lost, because {len(down)} of {len(voters)} voters are down: {list_names(down)}"
+        if new := sorted({*_names(servers, _ALIVE)} - {*alive}):
+            text += f"; {list_names(new)} cannot vote until a leader adds them"
+        return text, f"start the agent on {list_names(down)}; if that is impossible, {_recovery(alive)}"
+    text = f"the running servers ({list_names(_names(servers, _ALIVE))}) have not elected one"
+    return text, (
+        "an election takes seconds; if this lasts, start missing servers and run `mesh check` on each. If most voters "
+        "are lost for good, run `mesh operator raft recover` on the last one"
+    )
 
 
 def _names(members: Sequence[Member], status: int) -> list[str]:

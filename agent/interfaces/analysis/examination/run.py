@@ -99,7 +99,7 @@ class AgentExamination:
         members = self.members = queries.cached("/v1/agent/members", tuple) or ()
         leader = queries.leader()
         self.has_leader = bool(leader)
-        found += connection.check_connection(own, members, leader)
+        found += _check_connection(queries, own, members, leader)
         if own and queries.is_here:
             found += check_pod_network(members, self.node)
         if own and leader and not own.debug_config.get("ServerMode"):
@@ -125,12 +125,21 @@ class AgentExamination:
             if queries.has_missed_leader and not (leader := queries.leader()):
                 self.has_leader = False
                 members = queries.optional("/v1/agent/members", tuple[cluster.Member, ...]) or members
-                yield from (lost for lost in connection.check_connection(own, members, leader) if lost.name == "leader")
+                yield from (lost for lost in _check_connection(queries, own, members, leader) if lost.name == "leader")
                 break
         yield from found  # a lost leader comes first, because it may be their cause
         if not self.has_leader:  # every further query would block until one is elected
             text = "access control, the CA and services cannot be checked without a leader"
             yield Finding.of(kinds.STATE_NOT_CHECKED, text)
+
+
+def _check_connection(
+    queries: AgentQueries, own: cluster.AgentSelf | None, members: Sequence[cluster.Member], leader: str | None
+) -> Iterator[Finding]:
+    raft = None
+    if leader == "" and not queries.is_partial("/v1/agent/members"):  # a hidden voter would count as down
+        raft = queries.optional("/v1/operator/raft/configuration", connection.RaftConfiguration, stale="1")
+    return connection.check_connection(own, members, leader, raft.servers if raft else ())
 
 
 def _deciding_parts(finding: Finding) -> tuple[str | bool, ...]:

@@ -160,6 +160,12 @@ def member_json(member: Member) -> GossipMember:
     }
 
 
+class RequestLeave(Protocol):
+    """A function that makes the agent leave. It raises Refused if that would end the quorum, or is incomplete."""
+
+    async def __call__(self, *, force: bool) -> None: ...
+
+
 class AgentApi(Endpoints):
     """The endpoints about the agent itself. They are local, so they work without servers or a leader."""
 
@@ -175,7 +181,7 @@ class AgentApi(Endpoints):
         metrics: MetricsView,
         examples: Callable[[], Mapping[str, Example]] = dict,
         server_statistics: Callable[[], Statistics],
-        request_leave: Callable[[], Awaitable[None]],
+        request_leave: RequestLeave,
         reload: Callable[[], Awaitable[str]],
         xds_ports: Callable[[], tuple[int, int]] = lambda: (-1, -1),
         remove_datacenter: Callable[[str, str], Awaitable[bool]] | None = None,
@@ -366,9 +372,15 @@ class AgentApi(Endpoints):
         await gossip.join([request.capture("address", "Missing address to join")])
         return empty_response()
 
-    @route("PUT /v1/agent/leave", "Leave the cluster gracefully and stop the agent", by_agent("agent", "write", AGENT))
+    @route(
+        "PUT /v1/agent/leave",
+        "Leave the cluster gracefully and stop the agent",
+        by_agent("agent", "write", AGENT),
+        query=("force",),
+        parameters={"force": (FLAG, "Stop a server even if that ends the quorum")},
+    )
     async def _leave(self, request: ApiRequest) -> ApiResponse:
-        await self._request_leave()
+        await self._request_leave(force=request.params.flag("force"))
         return empty_response()
 
     @route(

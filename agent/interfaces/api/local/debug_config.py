@@ -65,7 +65,7 @@ def _agent_settings(config: AgentConfig) -> JsonObject:
         "EnableDebug": False,
         "EnableLocalScriptChecks": config.enable_local_script_checks or config.enable_script_checks,
         "EnableRemoteScriptChecks": config.enable_script_checks,
-        "LeaveOnTerm": config.leave_on_terminate,
+        "LeaveOnTerm": bool(config.leave_on_terminate),
         "Logging": {
             "EnableSyslog": config.enable_syslog,
             "LogFilePath": config.log_file.path,

@@ -124,13 +124,17 @@ async def test_a_restarted_agent_finds_its_peers_and_receives_only_new_events(tm
     await last_run.rejoin(interval_s=0.05)
     await until(lambda: received["b"] == ["old", "while it was away"])
     assert {member.name for member in second.members()} == {"a", "b"}
-    last_run.forget()
+    async with trio.open_nursery() as life:
+        await life.start(last_run.run)
+        last_run.record_leave()
+        life.cancel_scope.cancel()
     assert LastRun(driver("b"), str(tmp_path), "local", ()).peers == ()
+    assert LastRun(driver("b"), str(tmp_path), "local", (), rejoins=True).peers == (address_of(other),)
 
 
 @pytest.mark.parametrize("has_start_join", [False, True])
 async def test_saved_peers_are_joined_even_if_another_agent_came_first_but_not_after_start_join(
-    nursery, tmp_path, has_start_join
+    nursery, tmp_path, monkeypatch, has_start_join
 ):
     server, restarted, other = map(gossip_driver, ("server", "restarted", "other"))
     await nursery.start(server.run)
@@ -143,7 +147,7 @@ async def test_saved_peers_are_joined_even_if_another_agent_came_first_but_not_a
     await until(lambda: len(restarted.members()) == 2)
     at_start = [address_of(other)] if has_start_join else []
     joining = Joining(restarted, last_run, at_start=at_start, again=(), interval_s=0.05, attempts_max=0)
-    last_run.forget()  # so that its task ends
+    monkeypatch.setattr(last_run, "run", trio.lowlevel.checkpoint)  # so that all tasks end
     async with trio.open_nursery() as tasks:
         await joining.start(tasks)
     assert ("server" in {member.name for member in restarted.members()}) != has_start_join

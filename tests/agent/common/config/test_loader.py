@@ -96,7 +96,7 @@ def test_the_https_listener_inherits_unset_values_from_the_tls_defaults(tmp_path
 
 def test_leaving_defaults_follow_the_role_unless_set(tmp_path: Path) -> None:
     client, server = loaded({}, tmp_path), loaded({"server": True}, tmp_path)
-    assert (client.leave_on_terminate, client.skip_leave_on_interrupt) == (True, False)
+    assert (client.leave_on_terminate, client.skip_leave_on_interrupt) == (None, False)
     assert (server.leave_on_terminate, server.skip_leave_on_interrupt) == (False, True)
     both = loaded({"server": True, "leave_on_terminate": True, "skip_leave_on_interrupt": False}, tmp_path)
     assert (both.leave_on_terminate, both.skip_leave_on_interrupt) == (True, False)

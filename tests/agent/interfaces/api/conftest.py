@@ -59,8 +59,8 @@ async def agent(config: AgentConfig, nursery: trio.Nursery) -> AsyncIterator[Age
     defaults = Defaults()
     left: list[str] = []
 
-    async def leave() -> None:
-        left.append("left")
+    async def leave(*, force: bool) -> None:
+        left.append("forced" if force else "left")
 
     async def callers_gone(service: str) -> None:
         left.append(f"callers of {service}")

@@ -78,6 +78,8 @@ async def test_a_client_agent_reports_that_it_has_no_wan_pool(agent: Agent) -> N
 async def test_leave_responds_after_the_agent_has_left(agent: Agent) -> None:
     response = await agent.put("/v1/agent/leave")
     assert (response.status_code, response.content, agent.left) == (200, b"", ["left"])
+    await agent.put("/v1/agent/leave?force")
+    assert agent.left == ["left", "forced"]
     assert (await agent.get("/v1/agent/leave")).status_code == 405
 
 

@@ -122,7 +122,7 @@ def test_each_probe_reports_its_own_condition(agents):
     client.start()
     client.expect("/sidecars", "ok", status=200)  # by the worker that outlived its agent
     assert json.loads(client.get("/v1/agent/members"))  # it runs
-    client.running.send_signal(signal.SIGTERM)
+    client.running.send_signal(signal.SIGINT)  # the leave takes seconds
     client.expect("/ready", "stopping")
     client.expect("/live", "ok", status=200)
     assert client.running.wait(DEADLINE_S) == 0

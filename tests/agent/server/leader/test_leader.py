@@ -118,6 +118,20 @@ async def test_a_server_that_leaves_hands_over_and_is_no_voter_any_more(monkeypa
         await leader.write(KvSet("k", b"v"))
 
 
+async def test_a_server_may_leave_only_while_the_other_voters_respond(autojump_clock):
+    async with three_servers() as cluster:
+        leader = await cluster.wait_for_leader()
+        follower, dead = (one for one in cluster.servers() if one is not leader)
+        await until(lambda: all(len(one.cluster.raft.status.voters) == 3 for one in cluster.servers()))
+        assert [await one.cluster.risk_of_leaving() for one in (leader, follower)] == ["", ""]
+        await dead.kill()
+        for one in (leader, follower):
+            assert "1 of the 2 other voters cannot be reached" in await one.cluster.risk_of_leaving()
+        await follower.kill()
+        await until(lambda: not leader.cluster.leadership.is_leader)
+        assert "no leader responds" in await leader.cluster.risk_of_leaving()
+
+
 async def test_a_stopping_leader_hands_over_and_stays_a_voter():
     async with three_servers() as cluster:
         old = cluster.leader()
