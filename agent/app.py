@@ -773,7 +773,7 @@ class Agent:
         port = self._cluster.port
         if port.is_closed:
             rows["Cluster"] = "mTLS required between agents"
-        elif port.trust.index:  # otherwise the setting is not known yet; the leader logs it
+        elif port.trust.index:  # otherwise the setting is not known yet
             rows["Cluster"] = "mTLS not required between agents; run `mesh secure`"
         lines = ["==> Mesh agent running!", *(f"{name:>20}: {value}" for name, value in rows.items()), ""]
         lines += ["==> Log data will now stream in as it occurs:", ""]

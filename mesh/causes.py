@@ -31,6 +31,8 @@ class Cause(StrEnum):
     # Of a join
     GOSSIP_KEY = auto()
     JOIN_REJECTED = auto()
+    NEEDS_APPROVAL = auto()
+    OTHER_CLUSTER = auto()
     WAN_PORT = auto()
     WRONG_DATACENTER = auto()
     # Of another datacenter

@@ -3,13 +3,16 @@
 import contextlib
 import ssl
 from collections.abc import Callable
+from typing import TYPE_CHECKING
 
 from agent.cluster.acl.host_token import HostToken
 from agent.cluster.acl.own_tokens import OwnTokens, WithRecovery
 from agent.cluster.acl.resolver import Resolver
+from agent.cluster.applicant import Applicant
 from agent.cluster.ca.agent_certificate import AgentCertificate, TrustSource, first_shown, load_identity
 from agent.cluster.gauges import add_member_gauges, add_process_gauges
 from agent.cluster.gossip.driver import GossipDriver
+from agent.cluster.gossip.encryption import GossipEncryption
 from agent.cluster.gossip.keyring_file import KeyringFile
 from agent.cluster.gossip.name_conflicts import NameConflicts
 from agent.cluster.gossip.security_tags import security_tags
@@ -26,7 +29,6 @@ from agent.cluster.gossip.servers import (
     release_problem,
     retention_s,
 )
-from agent.cluster.gossip.wan import WanPool
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.coordinates import CoordinateSender
 from agent.cluster.state.follow import CurrentIndex, Settle
@@ -56,6 +58,9 @@ from mesh.model.agent_tls import AgentTrust
 from mesh.state.store import Store
 from mesh.subscriptions.messages import Report
 
+if TYPE_CHECKING:  # only servers have one
+    from agent.cluster.gossip.wan import WanPool
+
 GOSSIP_LEAVE_DEADLINE_S = 4.0
 JOIN_ERROR_CHARS_MAX = 1000  # the error has a part for each address, and an agent may try hundreds
 
@@ -71,13 +76,14 @@ class Cluster:
     """
 
     gossip: GossipDriver
-    wan: WanPool | None = None
+    wan: "WanPool | None" = None
     acl: Resolver
     host_token: HostToken
     judge: AuthorizerLookup
     open_requests: OpenRequests
     guard: Guard
     _own_certificate: AgentCertificate
+    applicant: Applicant
     suspension = ""
     """The reason why this server takes no part in its cluster for now (see `agent.server.suspended`)."""
     _gossip_class = GossipDriver
@@ -162,10 +168,11 @@ class Cluster:
 
     def join_statistics(self) -> dict[str, str]:
         """Return the `join` section of /v1/agent/self: why the latest join failed, and why the agent is no member."""
-        error = as_caused(self.gossip.join_error)
+        error = self.applicant.problem or as_caused(self.gossip.join_error)
         return {
             "last_error": str(error)[:JOIN_ERROR_CHARS_MAX],
             "cause": error.cause if error else "",
+            "next_step": error.subject,
             "has_gossip_key": str(bool(self.gossip_keys())).lower(),
             "name_taken": str(self._name_conflicts.is_name_taken).lower(),
             "rejected": str(self.is_rejected()).lower(),
@@ -227,6 +234,22 @@ class Cluster:
             tell=lambda: self.gossip.set_tags({**self.gossip.local_member().tags, **self._tls_tags()}),
             on_failure=lambda: self._metrics.count("mesh.certificate.renewal_failures", kind="agent"),
         )
+
+    def _make_applicant(self, stored_key: Callable[[], bytes], has_own_authority: Callable[[], bool]) -> Applicant:
+        return Applicant(
+            self._config,
+            self.runtime.random_source("admission"),
+            gossip=self.gossip,
+            servers=self.servers,
+            port=self.port,
+            certificate=self._own_certificate,
+            encryption=GossipEncryption(self.gossip, self._keys, self.port, self.publish_tag, stored_key),
+            has_own_authority=has_own_authority,
+        )
+
+    async def join(self, address: str) -> None:
+        """Join the LAN pool of the agent at an address that an operator has named. Raises MeshError."""
+        await self.gossip.join([address])
 
     def reload_certificate(self, files: RpcTls) -> None:
         """Reread the certificate files configured in `tls.internal_rpc`. Raises ConfigError if one is unusable."""

@@ -62,7 +62,8 @@ class ClientCluster(Cluster):
         self._own_certificate = self._certificate(RemoteTrust(self.servers, self._pool, node_id))
         self._pools = (self._pool,) if self._link is None else (self._pool, self._link.pool)
         self._rejections = Rejections(self.port, self._pools, runtime.random_source("rejections"), self._receive_time)
-        self._pinning = ClusterPinning(self.servers, config.data_dir)
+        self._pinning = ClusterPinning(self.servers, config.data_dir, lambda: self.port.trust.cluster_id)
+        self.applicant = self._make_applicant(stored_key=bytes, has_own_authority=bool)
         self._rate = CallRate(config.limits.rpc_rate, config.limits.rpc_max_burst)
         subscriptions = self._subscriptions = SubscriptionClient(
             self.servers,
@@ -145,6 +146,12 @@ class ClientCluster(Cluster):
             return merge_members(self._fetched, [self.local_member()])
         return merge_members(self.gossip.members(), self._fetched)
 
+    async def join(self, address: str) -> None:
+        """Join the LAN pool at an address, and move to its cluster if this agent's own has no leader."""
+        if not (self.has_leader() or self.suspension):
+            await self.applicant.move_to(address)
+        await super().join(address)
+
     def size(self) -> int:
         """Return the approximate number of members, by which periodic work is paced."""
         return super().size() if self._link is None else self._link.member_count
@@ -183,7 +190,8 @@ class ClientCluster(Cluster):
                 nursery.start_soon(self._send_coordinates, self.backend)
             nursery.start_soon(keep_reporting, self.backend, self.judge.usage, self._config.node_name)
             nursery.start_soon(self._name_conflicts.run)
-            nursery.start_soon(self._pinning.run)
+            nursery.start_soon(self._pinning.run, self.applicant.follow_successor)
+            nursery.start_soon(self.applicant.run)
             nursery.start_soon(self._rejections.run)
             nursery.start_soon(self._own_certificate.run)
             task_status.started()

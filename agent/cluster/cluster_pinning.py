@@ -1,13 +1,16 @@
 """Cluster ID pinning, which keeps a client agent with its own cluster if it sees the servers of two clusters.
 
-Two clusters share a gossip pool when their pools are joined by mistake, or when a second cluster is started beside the
-first. The agent keeps using its own cluster, even while none of that cluster's servers is reachable. It switches only
-if its own servers were removed, or if the other cluster started after its own servers had all failed.
+Two clusters share a gossip pool when they have the same key or are kept open, and their pools are joined by mistake.
+An agent belongs to the cluster whose CA it trusts, and uses no other servers, even while none of its own is reachable.
+
+Another cluster may be the successor of the agent's own: if its own servers were removed, or if the other cluster
+started after its own servers had all failed. `agent.cluster.applicant` then decides whether the agent moves.
 """
 
 import logging
 import math
 from collections import Counter
+from collections.abc import Awaitable, Callable
 from pathlib import Path
 
 import trio
@@ -15,12 +18,14 @@ import trio
 from agent.cluster.gossip.servers import ServerList, ServerMember
 from agent.system.files import replace_file
 from agent.system.logs.repeats import OnceLog
+from agent.system.net.addresses import Address
 
 _LOG = logging.getLogger("mesh.client")
 
 # A cluster that coexists this long with the agent's own is not its replacement. The delay is needed because a replaced
 # server looks alive until gossip detects the failure.
 BESIDE_S = 30.0
+RETRY_S = 5.0
 SETTLE_S = 1.0  # batches changes into one write
 
 
@@ -30,22 +35,27 @@ class ClusterPinning:
     The ID is saved to disk, together with the IDs of other clusters seen in the same gossip pool.
     """
 
-    def __init__(self, servers: ServerList, data_dir: str) -> None:
+    def __init__(self, servers: ServerList, data_dir: str, trusted_id: Callable[[], str]) -> None:
+        """Create the pin. `trusted_id` returns the cluster ID in the agent's trust settings, or "" if it has none."""
         self._servers = servers
+        self._trusted_id = trusted_id
         self._path = Path(data_dir) / "cluster-id" if data_dir else None
         self._saved = self._load()
-        self.cluster_id, *others = self._saved
+        self._saved_id, *others = self._saved
         self._last_alive_s: float | None = None  # when the own cluster's last server went down
         self._beside_s = dict.fromkeys(others, -math.inf)  # when each other cluster began to coexist
         self._once = OnceLog(_LOG)
         servers.subscribe(self._update_pin)
         servers.serves = self.serves
 
+    @property
+    def cluster_id(self) -> str:
+        """The ID of the agent's cluster. An agent with the operator's certificate saves no trust settings."""
+        return self._trusted_id() or self._saved_id
+
     def serves(self, server: ServerMember) -> bool:
         """Return True if this agent may use the server, which must advertise the agent's cluster ID or none."""
-        if server.cluster_id not in ("", self.cluster_id):
-            self._switch_if_replaced(trio.current_time())
-        return server.cluster_id in ("", self.cluster_id)
+        return not server.cluster_id or self.cluster_id in ("", server.cluster_id)
 
     def _update_pin(self) -> None:
         now, living = trio.current_time(), self._live_clusters()
@@ -59,25 +69,17 @@ class ClusterPinning:
     def _live_clusters(self) -> Counter[str]:
         return Counter(server.cluster_id for server in self._servers.all() if server.alive and server.cluster_id)
 
-    def _switch_if_replaced(self, now: float) -> None:
-        """Switch to another cluster if the servers of this agent's cluster are gone.
-
-        Call this only after gossip has delivered the full member list.
-        """
+    def successors(self) -> list[ServerMember]:
+        """Return the live servers of the cluster that seems to have replaced this agent's own, if there is one."""
         living = self._live_clusters()
-        if not living or self.cluster_id in living:
-            return
+        if not self.cluster_id or self.cluster_id in living:
+            return []
         if any(server.cluster_id == self.cluster_id and not server.left for server in self._servers.all()):
-            for one in self._other_clusters(now) & living.keys():
+            for one in self._other_clusters(trio.current_time()) & living.keys():
                 self._log_other_cluster(one)
                 del living[one]
-        if living:
-            (successor, _), *_ = living.most_common(1)
-            if self.cluster_id:
-                text = "the servers of cluster %s are gone: this agent now belongs to cluster %s"
-                _LOG.warning(text, self.cluster_id, successor)
-            self.cluster_id = successor
-            self._beside_s.pop(successor, None)
+        largest = [cluster_id for cluster_id, _ in living.most_common(1)]
+        return [server for server in self._servers.all() if server.alive and server.cluster_id in largest]
 
     def _other_clusters(self, now: float) -> set[str]:
         """Return the IDs of other clusters whose servers were alive alongside this agent's servers for 30 s or more.
@@ -93,23 +95,26 @@ class ClusterPinning:
             other,
             logging.ERROR,
             "no server of this agent's cluster (%s) can be reached. The servers of cluster %s are in the same "
-            "gossip pool but are not used. If %s will not come back, run `mesh force-leave` for each of them to "
-            "switch this agent to the other cluster",
+            "gossip pool but are not used. If %s will not come back, run `mesh join ADDRESS` with a server of the "
+            "other cluster to move this agent there",
             self.cluster_id,
             other,
             names,
         )
 
-    async def run(self) -> None:
-        """Save this agent's cluster ID to `<data_dir>/cluster-id` whenever it changes, until cancelled."""
-        while self._path is not None:
-            with trio.move_on_after(BESIDE_S):
-                await self._servers.changed()
-            await trio.sleep(SETTLE_S)
-            now = trio.current_time()
-            self._switch_if_replaced(now)
-            known = [self.cluster_id, *sorted(self._other_clusters(now))]
-            if known == self._saved:
+    async def run(self, follow: Callable[[list[Address]], Awaitable[None]]) -> None:
+        """Pass the addresses of any successors to `follow`, and save the IDs to `<data_dir>/cluster-id`."""
+        while True:
+            if not self.successors():
+                with trio.move_on_after(BESIDE_S):
+                    await self._servers.changed()
+            await trio.sleep(SETTLE_S)  # gossip has then delivered the full member list
+            if successors := self.successors():
+                await follow([server.address for server in successors])
+                with trio.move_on_after(RETRY_S if self.successors() else 0):
+                    await self._servers.changed()
+            known = [self.cluster_id, *sorted(self._other_clusters(trio.current_time()) - {self.cluster_id})]
+            if self._path is None or known == self._saved:
                 continue
             try:
                 await trio.to_thread.run_sync(replace_file, self._path, "\n".join(known).encode())

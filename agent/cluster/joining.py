@@ -9,7 +9,6 @@ import re
 from pathlib import Path
 from typing import NamedTuple
 
-import trio
 from msgspec.structs import replace
 
 from agent.cluster.ca.agent_certificate import SavedIdentity, first_shown, load_identity, save_identity
@@ -18,8 +17,8 @@ from agent.cluster.gossip.last_run import knows_peers
 from agent.cluster.gossip.lookups import look_up
 from agent.cluster.gossip.servers import is_own_address
 from agent.common.config import AgentConfig
-from agent.common.rpc import RpcPool
-from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, Call, JoinCall, JoinResponse, TrustCall, decode_result
+from agent.common.rpc.calls import RPC_TIMEOUT_S, Call, JoinCall, JoinResponse, TrustCall
+from agent.common.rpc.pool import call_once
 from agent.common.rpc.port_tls import PortTls
 from agent.system.backoff import Backoff
 from agent.system.net.addresses import Address, join_address, split_address
@@ -81,7 +80,7 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
         hosts = [host for host, _ in filter(None, map(split_address, saved.seeds))]
         return _as_linked(config, () if config.retry_join else tuple(hosts))
     if not config.join_token:
-        return _as_member(config, saved.seeds) if saved.seeds else config
+        return _as_member(config, saved, saved.seeds) if saved.seeds else config
     token = parse_join_token(config.join_token)
     role = "server" if config.server else "client"
     if token.role != role:
@@ -89,7 +88,7 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
     if saved.chain_pem:
         # The stored identity may have no seeds. The token has the servers' hosts, though not their gossip ports.
         guessed = tuple(join_address((host, config.ports.serf_lan)) for host, _ in token.servers)
-        return _as_member(config, saved.seeds or guessed)
+        return _as_member(config, saved, saved.seeds or guessed)
     backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, runtime.random_source("join-token"))
     others: tuple[Address, ...] = ()
     while True:
@@ -152,34 +151,19 @@ async def call_with_token(
         find=lambda _: None,
         key_folder=key_folder,
     )
-    pool = RpcPool(runtime.random_source("join"), tls=port)
-    outcome: QueryResultT | MeshError
-    async with trio.open_nursery() as nursery:
-        await nursery.start(pool.run)
-        try:
-            await _trust_server(token, port, pool, server)
-            outcome = decode_result(call, await pool.call(server, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S))
-        except MeshError as error:  # re-raised below, so that the nursery does not wrap it in a group
-            outcome = error
-        nursery.cancel_scope.cancel()
-    if isinstance(outcome, MeshError):
-        raise outcome
-    return outcome
-
-
-async def _trust_server(token: JoinText, port: PortTls, pool: RpcPool, server: Address) -> None:
-    first = TrustCall()
-    trust = decode_result(first, await pool.call(server, CALLS.encode(first), timeout_s=RPC_TIMEOUT_S))
-    roots = token.pinned(trust.roots)
+    rng = runtime.random_source("join")
+    roots = token.pinned((await call_once(TrustCall(), server, port, rng, timeout_s=RPC_TIMEOUT_S)).roots)
     if not roots:
         raise Unreachable("the server belongs to a different cluster than the join token; the secret was not sent")
     port.change(trust=AgentTrust(roots=roots))
+    return await call_once(call, server, port, rng, timeout_s=RPC_TIMEOUT_S)
 
 
 def _apply_join_response(config: AgentConfig, saved: SavedIdentity, response: JoinResponse) -> AgentConfig:
     if response.gossip_keys:  # before the certificate: once that is stored, the token is not used again
         KeyringFile(config.keyring_folder, "local", b"").save(response.gossip_keys)
-        config = replace(config, gossip_key=response.gossip_keys[0])
+        if not (response.trust.has_generated_key and config.keyring_folder):  # as in `_as_member`
+            config = replace(config, gossip_key=response.gossip_keys[0])
     _save(config, saved, response, is_linked=False)
     return config if config.retry_join else replace(config, retry_join=response.seeds, rejoin_after_leave=True)
 
@@ -210,13 +194,14 @@ def _save(config: AgentConfig, saved: SavedIdentity, response: JoinResponse, *, 
     _LOG.info("this host has joined the cluster; its join token is no longer needed")
 
 
-def _as_member(config: AgentConfig, seeds: tuple[str, ...]) -> AgentConfig:
+def _as_member(config: AgentConfig, saved: SavedIdentity, seeds: tuple[str, ...]) -> AgentConfig:
     """Return `config` with the gossip key and join addresses added that were saved when the agent first joined.
 
     `seeds` is the saved list of the servers' gossip addresses.
     """
     keys = () if config.gossip_key else KeyringFile(config.keyring_folder, "local", b"").keys
-    if keys:  # a server's WAN pool has no keyring file until its keys change, and would run unencrypted
+    # A server's WAN pool has no keyring file until its keys change. It needs the operator's key, but no generated one.
+    if keys and not saved.trust.has_generated_key:
         config = replace(config, gossip_key=keys[0])
     if config.retry_join:
         return config

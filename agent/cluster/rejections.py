@@ -62,13 +62,14 @@ class Rejections:
             await trio.sleep(PAUSE_S)
 
     async def _read_revocations(self, server: Address) -> None:
-        port, call = self._port, TrustCall()
+        port = self._port
         pool = RpcPool(self._rng, on_time=self._on_time, tls=port.without_certificate())
         async with trio.open_nursery() as nursery:
             await nursery.start(pool.run)
             try:
-                trust = decode_result(call, await pool.call(server, CALLS.encode(call), timeout_s=CALL_S))
                 identity = agents.read_agent(agents.load_pem(port.shown.chain_pem).public_bytes(agents.DER))
+                call = TrustCall(node=identity.node)
+                trust = decode_result(call, await pool.call(server, CALLS.encode(call), timeout_s=CALL_S))
                 self._is_revoked = identity.is_revoked(trust, may_be_operators=bool(port.given.roots))
             except MeshError as error:
                 _LOG.debug("cannot read the revocations of %s: %s", join_address(server), error)

@@ -42,6 +42,8 @@ class Bootstrapper:
         self._once = OnceLog(_LOG)
         self.may_find_others: Callable[[], bool] = lambda: False
         """Callback that is true while this server is alone and still trying to join. Set it before `run`."""
+        self.has_found_cluster: Callable[[], bool] = lambda: False
+        """Callback that is true while an existing cluster may still admit this server."""
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Wait until this server has Raft state, by bootstrapping or by being added by a leader."""
@@ -58,6 +60,8 @@ class Bootstrapper:
                 await self._servers.changed()
 
     def _has_tried_joining(self, until: float) -> bool:
+        if self.has_found_cluster():
+            return False
         # A cluster whose servers are briefly unreachable still exists.
         is_elsewhere = any(server.cluster_id and not (server.alive or server.left) for server in self._servers.all())
         if self._expect > 1 or not (is_elsewhere or self.may_find_others()):
@@ -101,7 +105,7 @@ class Bootstrapper:
     def _log_missing(self) -> None:
         """Log why the cluster has not bootstrapped, if servers or settings are missing."""
         names = sorted(server.name for server in self._servers.all() if server.alive and not server.is_replica)
-        if any(server.cluster_id for server in self._servers.all()):
+        if self.has_found_cluster() or any(server.cluster_id for server in self._servers.all()):
             return  # that cluster's leader will add this server
         own = self._servers.get(self._node_id)
         if own is not None and own.is_replica:

@@ -117,7 +117,8 @@ def write_data_dir(
     revoked = set(map(fold, membership.agent_tls.revoked))
     clients = dict(sorted(membership.clients.items(), key=lambda item: fold(item[0]) in revoked))
     _write_pool(folder, "local", membership.lan_keys, clients)
-    _write_pool(folder, "remote", membership.wan_keys or membership.lan_keys, membership.remote_servers)
+    operators_keys = () if membership.agent_tls.admission.gossip_key else membership.lan_keys
+    _write_pool(folder, "remote", membership.wan_keys or operators_keys, membership.remote_servers)
 
 
 def _write_pool(folder: Path, pool: str, keys: tuple[bytes, ...], peers: Mapping[str, str]) -> None:

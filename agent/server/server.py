@@ -16,12 +16,14 @@ from agent.cluster.state.request_limits import RequestLimits
 from agent.cluster.state.usage_reports import keep_reporting
 from agent.cluster.trust import proves_server_role
 from agent.common.config import PORT_OFF, AgentConfig
+from agent.common.config.interfaces import place_of_peer
 from agent.common.config.values import Limits
 from agent.common.definitions import configured_entries
 from agent.common.rpc import RpcServer
 from agent.common.rpc.caller import Caller
 from agent.common.rpc.calls import (
     AgentTlsCall,
+    AgentTlsReport,
     ArchiveCall,
     BootstrapCall,
     ConfigureCaCall,
@@ -44,6 +46,7 @@ from agent.common.rpc.calls import (
     PrivateKeyCall,
     ProxyStatusCall,
     RecoveryKeyCall,
+    RejoinCall,
     RemoveDatacenterCall,
     RemoveNodeCall,
     RenewSessionCall,
@@ -67,7 +70,8 @@ from agent.server.auditor import Auditor
 from agent.server.backups.recovery_keys import handle_recovery_key
 from agent.server.backups.server_backups import ServerBackups
 from agent.server.bootstrap import Bootstrapper
-from agent.server.ca.agent_authority import AgentAuthority
+from agent.server.ca.agent_authority import AgentAuthority, makes_server
+from agent.server.ca.closing import Closing
 from agent.server.ca.join_check import JoinChecker, shared_settings
 from agent.server.ca.leaf_terms import LeafTerms, leaf_terms
 from agent.server.ca.node_names import is_revoked, require_name_holder
@@ -125,6 +129,7 @@ from agent.system.net.addresses import Address, join_address
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
 from mesh.acl.owners import may_accept_users, owner_row
+from mesh.ca.admission import admits_datacenter
 from mesh.ca.authority import requested_identity
 from mesh.errors import ProtocolError, Refused
 from mesh.gateways.consul.leaf_names import leaf_dns_names
@@ -259,6 +264,7 @@ class ServerCluster(Cluster):
         self.subscriptions = self._make_subscriptions(raft)
         self.rpc = self._make_rpc()
         self._own_certificate = self._begin_certificates()
+        self._set_up_admission()
         self._auditor = self._make_auditor(fsm)
         self._journal = JournalKeeper(
             self.store, self._reads, self.raft, self.leadership, self.servers, self.time.unix_time_s
@@ -431,10 +437,48 @@ class ServerCluster(Cluster):
             others=self._remote.all,
             renew_services=lambda action: self._duties.authority.renew(self_signed=action.self_signed),
             port=self.port,
+            config=self._config,
+            responding=self.gossip.responding,
             owners=lambda: self._tokens.owners,
             server_addresses=lambda: [join_address(one.address) for one in self.servers.all() if one.alive],
         )
         return self._certificate(self._trust)
+
+    def _set_up_admission(self) -> None:
+        config, authority = self._config, self.agent_authority
+        self.applicant = self._make_applicant(
+            stored_key=lambda: self.store.agent_tls.admission.gossip_key,
+            has_own_authority=lambda: self._trust.authority() is not None or self.leadership.is_leader,
+        )
+        self._bootstrapper.has_found_cluster = lambda: self.applicant.has_found_cluster
+        if self.wan is not None:
+            self.backend.is_in_wan_pool = self._may_introduce
+        self._introductions = Introductions(authority, self._pool, self._remote.all, config.token_datacenter)
+        self._closing = Closing(
+            self.store,
+            config,
+            change=authority.change,
+            members=self.members,
+            keys=self.gossip_keys,
+            is_waiting=authority.is_waiting,
+            unix_time_s=self.runtime.unix_time_s,
+        )
+        self.subscribe(self._closing.handle_event)
+
+    def _may_introduce(self, host: str) -> bool:
+        is_optional = self.port.trust.admits_by_address and not self.port.given.verify_incoming
+        return bool(host) and is_optional and self.wan is not None and self.wan.accepts_without_key(host)
+
+    def _admits_to_wan(self, host: str) -> bool:
+        if not (self.port.is_closed or self.applicant.has_found_cluster):
+            return True
+        return admits_datacenter(place_of_peer(host), self.port.trust, self.runtime.unix_time_s())
+
+    async def _operate_agent_tls(self, call: AgentTlsCall) -> AgentTlsReport:
+        is_unchecked = self.acl.mode == "off" and call.asker.agent and self.port.is_closed
+        if is_unchecked and self.store.agent_tls.admission.gossip_key and makes_server(call.action):
+            raise Refused("this could admit a server, which gets the CA's key; without ACLs, run it on a server")
+        return await self.agent_authority.operate(call.action)
 
     def _make_tokens(self) -> ServerTokens:
         return ServerTokens(
@@ -603,7 +647,8 @@ class ServerCluster(Cluster):
         response(MeetCall, self.agent_authority.meet)
         response(TrustCall, self._trust.answer)
         response(OlderAgentsCall, self._formats.report_older_agents)
-        response(AgentTlsCall, lambda call: self.agent_authority.operate(call.action))
+        response(AgentTlsCall, self._operate_agent_tls)
+        response(RejoinCall, self.agent_authority.rejoin)
 
     async def _private_key(self, requests: KeyRequests, call: PrivateKeyCall) -> ConfigEntry:
         entry = await requests.answer(call)
@@ -632,11 +677,13 @@ class ServerCluster(Cluster):
             lan_members=lambda: self.gossip.members(),
             rng=self.runtime.random_source("gossip-wan"),
             on_event=self._on_wan_gossip,
+            admits_stranger=self._admits_to_wan,
         )
 
     def _on_wan_gossip(self, event: GossipEvent) -> None:
         self._metrics.count(f"mesh.gossip.wan.events.{type(event).__name__}")
         self._remote.handle_event(event)
+        self._introductions.handle_event(event)
 
     def _make_voters(self, raft: RaftConfig) -> VoterReconciler:
         return VoterReconciler(
@@ -666,17 +713,21 @@ class ServerCluster(Cluster):
         )
 
     async def _begin_agent_tls(self) -> None:
-        """Create the agent CA and start exchanging CA roots with other datacenters."""
+        """Create the agent CA, close the cluster, and exchange CA roots with other datacenters."""
         if self._config.bootstrap_secure and (keys := self.gossip_keys()):
             self._keys.save(keys)  # every other member gets this file when it joins
         await self.agent_authority.ensure(is_secure=self._config.bootstrap_secure)
-        if not (self.store.agent_tls.required or self.port.given.verify_incoming or self._config.external_rpc_address):
+        is_kept_open = self._config.open_admission or self.store.agent_tls.admission.kept_open_by == "command"
+        is_required = self.store.agent_tls.required or self.port.given.verify_incoming
+        if is_kept_open and not (is_required or self._config.external_rpc_address):
             _LOG.warning(
                 "mTLS is not required between agents: anyone who can reach port %d of a server can read and change "
                 "all data; run `mesh secure` to require it",
                 self.rpc_port,
             )
-        await Introductions(self.agent_authority, self._pool, self._remote.all, self._config.token_datacenter).run()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._closing.run)
+            nursery.start_soon(self._introductions.run)
 
     def _wan_keys(self) -> tuple[bytes, ...]:
         keyring = None if self.wan is None else self.wan.gossip.keyring
@@ -744,6 +795,7 @@ class ServerCluster(Cluster):
                 nursery.start_soon(self.subscriptions.run)
                 nursery.start_soon(self._identity.run)
                 nursery.start_soon(self._own_certificate.run)
+                nursery.start_soon(self.applicant.run)
                 nursery.start_soon(self.host_token.run, self.backend.ask, self.runtime.random_source("host-token"))
                 nursery.start_soon(self._auditor.run)
                 nursery.start_soon(self._backups.run)

@@ -17,6 +17,7 @@ from agent.server.state.watches import Watches
 from agent.system.gate import WAKE_UPS, GatedEvent
 from agent.system.ticks import tick_after
 from mesh.errors import MeshError, ProtocolError
+from mesh.gossip.events import GossipEvent, MemberJoined, MemberUpdated
 from mesh.model.agent_tls import AgentRoot, AgentTrust, OtherDatacenter
 from mesh.model.command import COMMAND_CODEC, AgentTlsSet
 from mesh.state.store import Store
@@ -27,11 +28,19 @@ _LOG = logging.getLogger("mesh.ca")
 LOOK_S = 60.0  # only bounds each wait
 POLLS_PER_S = 2  # the rate of unchanged responses above which a server holds polls for longer than 60 s
 INTRODUCTION_INTERVAL_S = 5.0
+FIRST_INTRODUCTION_S = 0.05  # doubles while a datacenter is new, because calls to it wait for mutual trust
 
 
 def hold_s(call: TrustCall, open_polls: int) -> float:
     """Return how long a server holds a poll for trust settings while nothing changes."""
     return max(call.wait_s, min(open_polls / POLLS_PER_S, HOLD_S_MAX, call.hold_s))
+
+
+def _for_strangers(trust: AgentTrust, node: str) -> AgentTrust:
+    """Remove the names of other hosts and datacenters from the settings of a cluster that has closed by itself."""
+    if not (trust.required and trust.admits_by_address):
+        return trust
+    return replace(trust, revoked={node: trust.revoked[node]} if node in trust.revoked else {}, datacenters={})
 
 
 def keep_mtls_required(port: PortTls, store: Store, commands: Iterable[bytes]) -> None:
@@ -41,11 +50,11 @@ def keep_mtls_required(port: PortTls, store: Store, commands: Iterable[bytes]) -
     """
     if port.trust.roots:
         return
-    required, index = store.agent_tls.required, store.agent_tls.modify_index
+    required, index = store.agent_tls.is_closed, store.agent_tls.modify_index
     for data in commands:
         with suppress(ProtocolError):  # applying it rejects it too
             if b"AgentTlsSet" in data and isinstance(command := COMMAND_CODEC.decode(data), AgentTlsSet):
-                required, index = command.value.required, command.cas_index + 1
+                required, index = command.value.is_closed, command.cas_index + 1
     if required:
         port.required_before_index = index
         if not port.shown.is_certified:
@@ -148,7 +157,7 @@ class LocalTrust(RemoteTrust):
                 trust = await self._wait_for_update(call, min(until, trio.current_time() + call.wait_s))
                 is_over = trio.current_time() >= until or not self._has_leader()
                 if is_over or should_replace_trust(trust, call.known_index, call.cluster_id):
-                    return trust
+                    return _for_strangers(trust, call.node) if call.is_anonymous else trust
         finally:
             self._polls -= 1
 
@@ -175,15 +184,29 @@ class Introductions:
         self._authority = authority
         self._pool = pool
         self._others = others
+        self._has_new_server = trio.Event()
+
+    def handle_event(self, event: GossipEvent) -> None:
+        """Begin an exchange early if a server has joined the WAN pool, or has obtained its certificate."""
+        if isinstance(event, MemberJoined | MemberUpdated):
+            self._has_new_server.set()
 
     async def run(self) -> None:
         """Exchange CA roots with each remote datacenter every 5 s, since either side may rotate its CA."""
+        pause_s = FIRST_INTRODUCTION_S
         while True:
+            self._has_new_server = trio.Event()
             found = self._others()
             for datacenter in dict.fromkeys(server.datacenter for server in found):
                 servers = [one for one in found if one.datacenter == datacenter and one.alive and one.tls]
                 await self._exchange_roots(datacenter, servers)
-            await trio.sleep_until(tick_after(INTRODUCTION_INTERVAL_S))
+            is_pending = not all(self._authority.trusts(server.datacenter) for server in found if server.alive)
+            is_early = is_pending and pause_s < INTRODUCTION_INTERVAL_S
+            with trio.move_on_at(trio.current_time() + pause_s if is_early else tick_after(INTRODUCTION_INTERVAL_S)):
+                await self._has_new_server.wait()
+            pause_s = (
+                FIRST_INTRODUCTION_S if self._has_new_server.is_set() else min(2 * pause_s, INTRODUCTION_INTERVAL_S)
+            )
 
     async def _exchange_roots(self, datacenter: str, servers: Sequence[ServerMember]) -> None:
         call = self._authority.introduction(datacenter)

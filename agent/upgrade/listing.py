@@ -4,7 +4,17 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Final
 
 from agent.cluster.gossip.servers import CLIENT_ROLE
-from agent.upgrade import balancing, consul_behaviour, defaults, inheritance, last_resorts, limits, selection, workloads
+from agent.upgrade import (
+    admission,
+    balancing,
+    consul_behaviour,
+    defaults,
+    inheritance,
+    last_resorts,
+    limits,
+    selection,
+    workloads,
+)
 from agent.upgrade.change import Change, format_names, in_order
 from agent.upgrade.cluster import StoredCluster
 from agent.upgrade.members import Members, is_upgraded, older_members
@@ -13,6 +23,7 @@ from mesh.state.migrations.defaults import STORED_DEFAULTS
 from mesh.state.store import Store
 
 _SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
+    admission.new_hosts,
     defaults.deleted_values,
     defaults.ambiguous_paths,
     defaults.workload_egress,

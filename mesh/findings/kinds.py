@@ -179,6 +179,11 @@ SERVER_REVOKED = _REVOKED_SERVER.kind("server-revoked", "The cluster has revoked
 
 _JOIN = Check(group="cluster", name="join")
 JOIN_FAILED = _JOIN.kind("join-failed", "This agent cannot join its cluster.", "failure", "warning")
+JOIN_NEEDS_APPROVAL = _JOIN.kind("join-needs-approval", "This agent waits for an approval to join.", "failure")
+OTHER_CLUSTER = _JOIN.kind("other-cluster", "The servers belong to another cluster than this agent.", "failure")
+
+_NEW_HOSTS = Check(group="cluster", name="new hosts", topic="new hosts")
+HOST_WAITING = _NEW_HOSTS.kind("host-waiting", "A host waits for an approval to join.", "warning")
 
 _NODE_NAME = Check(group="cluster", name="name")
 NODE_NAME_TAKEN = _NODE_NAME.kind("node-name-taken", "Another node has this agent's name.", "failure")

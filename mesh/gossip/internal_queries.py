@@ -92,7 +92,7 @@ class InternalQueries:
 
     def __init__(self, members: SerfLayer, keyring: Keyring | None, keep_keys: KeepKeys) -> None:
         self._members = members
-        self._keyring = keyring
+        self.keyring = keyring
         self._keep_keys = keep_keys
 
     def answer(self, name: str, payload: bytes) -> bytes | None:
@@ -108,7 +108,7 @@ class InternalQueries:
         return None  # "ping" needs only an ack
 
     def _handle_key_query(self, action: KeyAction, payload: bytes) -> KeyResponse:
-        keyring = self._keyring
+        keyring = self.keyring
         if keyring is None:
             problem = "Keyring is empty" if action == "list-keys" else "No keyring to modify"
             return KeyResponse(succeeded=False, text=f"{problem} (encryption not enabled)")

@@ -42,6 +42,7 @@ class Kind(IntEnum):
     NACK = 11
     CHECKSUM = 12
     ERROR = 13
+    GREETING = 240  # Mesh's own
     LABEL = 244
 
 

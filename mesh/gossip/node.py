@@ -57,7 +57,7 @@ from mesh.gossip.queries import Queries
 from mesh.gossip.serf import RetentionRule, SerfLayer, keep_as_configured
 from mesh.gossip.serf_messages import JoinIntent, LeaveIntent, decode_tags, encode_tags
 from mesh.gossip.serf_traffic import SerfTraffic
-from mesh.gossip.stream import PushPull, StreamDecoder, StreamError, StreamMessage, StreamUser, encode_stream
+from mesh.gossip.stream import Greeting, PushPull, StreamDecoder, StreamError, StreamMessage, StreamUser, encode_stream
 from mesh.gossip.timers import Timers
 from mesh.gossip.wire_error import WireError
 
@@ -106,7 +106,6 @@ class GossipNode:
     ) -> None:
         self.counters: Counter[str] = Counter()
         self._config = config
-        self._keyring = keyring
         self._rng = rng
         self._admission = Admission(config)
         self._admit = admit
@@ -147,7 +146,7 @@ class GossipNode:
         self._rumours = Dissemination(
             self._membership, codec=self._codec, config=config, timers=self._timers, emit=self._emit_packet
         )
-        internal = InternalQueries(self._serf, keyring, keep_keys)
+        internal = self._internal = InternalQueries(self._serf, keyring, keep_keys)
         # Only needs to differ between nodes. A separate generator leaves the sequence of `rng` undisturbed.
         self.coordinates = CoordinateLearner(random.Random(name))
         self.queries = Queries(
@@ -241,9 +240,20 @@ class GossipNode:
             self.note("network", f"dropped gossip traffic: {host} is in none of the allowed networks")
         return allowed
 
+    def set_keyring(self, keyring: Keyring | None) -> None:
+        """Replace the keyring of a running node."""
+        self._codec.keyring = self._internal.keyring = keyring
+
+    def allow_plaintext(self, *, incoming: bool, outgoing: bool) -> None:
+        """Accept or send unencrypted messages despite a keyring, in addition to what the configuration allows."""
+        self._codec.accepts_plain = incoming or self._config.accepts_plain
+        self._codec.sends_plain = outgoing or self._config.sends_plain
+
     def stream_decoder(self) -> StreamDecoder:
         """Return a new decoder for one gossip message that arrives over TCP."""
-        return StreamDecoder(keyring=self._keyring, label=self._config.label, accepts_plain=self._config.accepts_plain)
+        return StreamDecoder(
+            keyring=self._codec.keyring, label=self._config.label, accepts_plain=self._codec.accepts_plain
+        )
 
     def receive_stream(self, message: StreamMessage, source_host: str, now: float) -> bytes | None:
         """Process a message from an accepted connection. Return the response to send, if any."""
@@ -269,6 +279,8 @@ class GossipNode:
                 return self._stream_bytes(Ack(message.sequence))
             case StreamUser():
                 self._receive_user(message.payload, source_host, now)
+                return None
+            case Greeting():  # for the agent, not for the pool
                 return None
             case Ack() | StreamError():
                 self._reject(WireError("type", "the stream starts with a response instead of a request"), source_host)
@@ -411,7 +423,7 @@ class GossipNode:
         """Return member counts, queue lengths, clocks and the health score, under the keys that Serf uses."""
         return {
             **self._traffic.statistics(),
-            "encrypted": "true" if self._keyring is not None else "false",
+            "encrypted": "true" if self._codec.keyring is not None else "false",
             "failed": str(self._serf.count("failed")),
             "health_score": str(self._awareness.score),
             "left": str(self._serf.count("left")),
@@ -572,7 +584,7 @@ class GossipNode:
         return reason
 
     def _stream_bytes(self, message: PushPull | Ping | Ack | StreamError) -> bytes:
-        keyring = None if self._config.sends_plain else self._keyring
+        keyring = None if self._codec.sends_plain else self._codec.keyring
         return encode_stream(message, keyring=keyring, label=self._config.label)
 
     def _reject(self, error: WireError, source_host: str) -> None:

@@ -41,16 +41,16 @@ class PacketCodec:
     def __init__(
         self, *, keyring: Keyring | None, label: str, accepts_plain: bool = False, sends_plain: bool = False
     ) -> None:
-        self._keyring = keyring
-        self._accepts_plain = accepts_plain
-        self._sends_plain = sends_plain
+        self.keyring = keyring
+        self.accepts_plain = accepts_plain
+        self.sends_plain = sends_plain
         self._label = label.encode()
         self._header = bytes((Kind.LABEL, len(self._label))) + self._label if label else b""
 
     @property
     def overhead_bytes(self) -> int:
-        """The maximum number of bytes that `seal` adds to a message."""
-        return len(self._header) + (ENVELOPE_BYTES if self._keyring is not None else _CHECKSUM_BYTES)
+        """The maximum number of bytes that `seal` adds to a message, also once a pool has begun to encrypt."""
+        return len(self._header) + ENVELOPE_BYTES
 
     def seal(self, message: bytes, *, checksum: bool) -> bytes:
         """Wrap `message` in a packet, adding the pool's label and encryption if they are configured.
@@ -58,8 +58,8 @@ class PacketCodec:
         If `checksum` is true and the packet is not encrypted, add a CRC. Set `checksum` only if the receiver supports
         protocol version 5.
         """
-        if self._keyring is not None and not self._sends_plain:
-            return self._header + self._keyring.seal(message, self._label)
+        if self.keyring is not None and not self.sends_plain:
+            return self._header + self.keyring.seal(message, self._label)
         if checksum:
             message = struct.pack(">BI", Kind.CHECKSUM, zlib.crc32(message)) + message
         return self._header + message
@@ -69,11 +69,11 @@ class PacketCodec:
         if len(data) > DATAGRAM_BYTES_MAX:
             raise WireError("oversized", f"a packet of {len(data)} bytes is too large")
         data = self._without_label(data)
-        if self._keyring is not None:
+        if self.keyring is not None:
             try:
-                data = self._keyring.open(data, self._label)
+                data = self.keyring.open(data, self._label)
             except WireError:
-                if not self._accepts_plain:
+                if not self.accepts_plain:
                     raise
         if len(data) >= _CHECKSUM_BYTES and data[0] == Kind.CHECKSUM:
             (expected,) = struct.unpack_from(">I", data, 1)

@@ -33,6 +33,8 @@ NODES_MAX = 65_536
 _FRAME_HEADER_BYTES = 5
 _DIGEST_BYTES_MAX = 64
 _HEADER_SLACK_BYTES = 4096
+GREETING_SERVERS_MAX = 16
+_GREETING_TEXT_BYTES_MAX = 128
 _KINDS = frozenset(Kind)
 
 
@@ -67,10 +69,25 @@ class StreamUser(msgspec.Struct, frozen=True):
     payload: bytes
 
 
-StreamMessage = PushPull | Ping | Ack | StreamError | StreamUser
+class Greeting(msgspec.Struct, frozen=True, kw_only=True):
+    """A message between agents that do not share a gossip key. It is never encrypted, and changes no member list.
+
+    `pool` names the sender's pool. A member lists the servers' RPC addresses, and an agent without a key sends the
+    fingerprint of its public key as `pin`. A `voucher` is a member's signature of the recipient's fingerprint.
+    """
+
+    pool: str = ""
+    servers: tuple[str, ...] = ()
+    pin: str = ""
+    voucher: bytes = b""
 
 
-def encode_stream(message: PushPull | Ping | Ack | StreamError, *, keyring: Keyring | None, label: str) -> bytes:
+StreamMessage = PushPull | Ping | Ack | StreamError | StreamUser | Greeting
+
+
+def encode_stream(
+    message: PushPull | Ping | Ack | StreamError | Greeting, *, keyring: Keyring | None, label: str
+) -> bytes:
     """Encode a gossip message for TCP, adding the pool's label and encryption if they are configured."""
     match message:
         case PushPull():
@@ -89,6 +106,9 @@ def encode_stream(message: PushPull | Ping | Ack | StreamError, *, keyring: Keyr
             body = bytes((Kind.ERROR,)) + pack({"Error": str(message.text), **cause})
         case Ping() | Ack():
             body = encode(message)
+        case Greeting(pool=pool, servers=servers, pin=pin, voucher=voucher):
+            fields = {"Pool": pool, "Servers": list(servers), "Pin": pin, "Voucher": voucher}
+            body, keyring = bytes((Kind.GREETING,)) + pack(fields), None
     encoded_label = label.encode()
     prefix = bytes((Kind.LABEL, len(encoded_label))) + encoded_label if label else b""
     if keyring is None:
@@ -125,7 +145,8 @@ class StreamDecoder:
             return None
         if not self._buffer:
             return None
-        if self._keyring is not None and not (self._accepts_plain and self._buffer[0] != Kind.ENCRYPT):
+        may_be_plain = self._buffer[0] == Kind.GREETING or (self._accepts_plain and self._buffer[0] != Kind.ENCRYPT)
+        if self._keyring is not None and not may_be_plain:
             return self._feed_encrypted(self._keyring)
         if self._buffer[0] == Kind.ENCRYPT:
             raise WireError("decrypt", "the stream is encrypted, but this agent has no gossip key (-encrypt)")
@@ -174,7 +195,7 @@ class _Body:
     """
 
     def __init__(self, kind: int, *, compressed_allowed: bool) -> None:
-        allowed = {Kind.PUSH_PULL, Kind.PING, Kind.ACK, Kind.ERROR, Kind.USER}
+        allowed = {Kind.PUSH_PULL, Kind.PING, Kind.ACK, Kind.ERROR, Kind.USER, Kind.GREETING}
         if kind not in allowed and not (kind == Kind.COMPRESS and compressed_allowed):
             raise WireError("type", f"message type {kind} is not allowed in a stream")
         self._kind = kind
@@ -226,6 +247,8 @@ class _Body:
                 return _decode_ping_or_ack(self._kind, value)
             if self._kind == Kind.ERROR:
                 return _decode_error(self._header)
+            if self._kind == Kind.GREETING:
+                return _decode_greeting(self._header)
             length_name = b"UserMsgLen" if self._kind == Kind.USER else b"UserStateLen"
             self._tail_left = self._header.unsigned(length_name, STREAM_BYTES_MAX)
             self._nodes_left = self._header.unsigned(b"Nodes", NODES_MAX)
@@ -269,6 +292,14 @@ def _decode_complete(data: bytes, *, compressed_allowed: bool) -> StreamMessage:
 def _decode_error(fields: Fields) -> StreamError:
     text, cause = (fields.raw(name, PAYLOAD_BYTES_MAX).decode("utf-8", "replace") for name in (b"Error", b"Cause"))
     return StreamError(Caused(text, cause) if cause else text)
+
+
+def _decode_greeting(fields: Fields) -> Greeting:
+    limit = _GREETING_TEXT_BYTES_MAX
+    pool, pin = (fields.raw(name, limit).decode("ascii", "replace") for name in (b"Pool", b"Pin"))
+    servers = (item[:limit] for item in fields.items(b"Servers", GREETING_SERVERS_MAX) if isinstance(item, bytes))
+    texts = tuple(server.decode("ascii", "replace") for server in servers)
+    return Greeting(pool=pool, servers=texts, pin=pin, voucher=fields.raw(b"Voucher", limit))
 
 
 def _decode_ping_or_ack(kind: int, value: object) -> Ping | Ack:

@@ -3,12 +3,14 @@
 It is separate from the service CA (`mesh.model.ca`), so that changing that CA's provider cannot disconnect agents.
 """
 
+from enum import IntEnum
 from typing import Literal
 
 import msgspec
 
 AgentRole = Literal["server", "client"]
 CONTROLLER_NODES = "mesh-controller-*"  # the agents of a Kubernetes controller's pods
+APPROVAL_S = 86400.0  # how long an approved host has to join, as with a client's join token
 
 
 def datacenter_pattern(datacenter: str) -> str:
@@ -80,6 +82,37 @@ class RecoveryKey(msgspec.Struct, frozen=True, kw_only=True):
         return f"RecoveryKey(is_confirmed={self.is_confirmed})"
 
 
+class Stage(IntEnum):
+    """The steps by which a cluster closes itself to hosts that are not admitted."""
+
+    OPEN = 0
+    ADMITTING = 1  # new hosts need a reason, and members obtain the gossip key
+    ENCRYPTING = 2  # members send encrypted gossip, and still accept plaintext
+    CLOSED = 3  # plaintext gossip and calls without a certificate are rejected
+
+
+class Approval(msgspec.Struct, frozen=True, kw_only=True):
+    """The permission for one public key, whose fingerprint is `pin`, to join under one name and role."""
+
+    node: str
+    role: AgentRole
+    pin: str
+    expires_at_s: float
+
+
+class Admission(msgspec.Struct, frozen=True, kw_only=True):
+    """The state by which hosts join with a seed address (`mesh.ca.admission`)."""
+
+    stage: int = 0  # a `Stage`
+    open_until_s: float = 0.0  # the end of the first hour
+    gossip_key: bytes = b""  # as it was generated; a rotation changes only the members' keyrings
+    approvals: tuple[Approval, ...] = ()
+    kept_open_by: Literal["", "setting", "command"] = ""  # `open_admission`, or `mesh tls prefer`
+
+    def __repr__(self) -> str:  # omits the key
+        return f"Admission(stage={self.stage}, kept_open_by={self.kept_open_by!r})"
+
+
 class AgentTls(msgspec.Struct, frozen=True):
     """The complete state of the CA that issues the agents' certificates.
 
@@ -87,7 +120,7 @@ class AgentTls(msgspec.Struct, frozen=True):
     """
 
     roots: tuple[AgentRoot, ...] = ()
-    required: bool = False  # reject peers that present no certificate
+    required: bool = False  # the operator requires certificates, and admits no host by its address
     servers_by_token: bool = False  # the gossip key is not enough to become a server
     join_tokens: tuple[JoinToken, ...] = ()
     revoked: dict[str, float] = {}  # node -> Unix seconds; certificates issued earlier are revoked
@@ -103,6 +136,12 @@ class AgentTls(msgspec.Struct, frozen=True):
     admissions_since_s: float = 0.0
     recovery_key: RecoveryKey | None = None  # here, because snapshots omit this state and their restore keeps it
     lost_servers: dict[str, str] = {}  # the RPC addresses of the servers that `mesh init -restore` revoked, by name
+    admission: Admission = Admission()
+
+    @property
+    def is_closed(self) -> bool:
+        """True if peers that present no certificate are rejected."""
+        return self.required or (self.admission.stage == Stage.CLOSED and not self.admission.kept_open_by)
 
     @property
     def guards_servers(self) -> bool:
@@ -124,3 +163,12 @@ class AgentTrust(msgspec.Struct, frozen=True):
     index: int = 0
     host_tokens: bool = False
     admissions_since_s: float = 0.0
+    admits_by_address: bool = False  # the operator does not require certificates, although the cluster may
+    stage: int = 0  # this and the next field are those of `Admission`
+    open_until_s: float = 0.0
+    has_generated_key: bool = False
+
+    @property
+    def needs_tokens(self) -> bool:
+        """True if a new host needs a join token or the operator's gossip key."""
+        return self.required and not self.admits_by_address

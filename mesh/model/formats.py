@@ -49,6 +49,7 @@ LEVEL: Final = max(Level).value
 # "Struct.field" a new field, and "Struct.field=value" a new value of a Literal. The next release empties the table.
 ADDITIONS: Final[Mapping[str, Level]] = {
     "VirtualIp.tags": Level.ONE_SET_OF_DEFAULTS,
+    "AgentTls.admission": Level.ONE_SET_OF_DEFAULTS,
     "Check.cause": Level.ONE_SET_OF_DEFAULTS,
     "Check.is_repeatable": Level.ONE_SET_OF_DEFAULTS,
     "RecoveryKey.is_printed": Level.ONE_SET_OF_DEFAULTS,

@@ -169,6 +169,7 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/operator/primary-datacenter"): {"Datacenter": "dc1"},
     ("PUT", "/v1/operator/replication"): {"Enabled": False},
     ("PUT", "/v1/operator/tls"): {"Required": True},
+    ("PUT", "/v1/operator/tls/approve"): {"Node": "waiting", "Key": "k" * 22},
     ("PUT", "/v1/operator/join-tokens"): {"Role": "client"},
     ("PUT", "/v1/import/query"): {
         "ID": "0000000a-0000-4000-8000-000000000000",

@@ -8,6 +8,7 @@ from pathlib import Path
 
 import pytest
 
+from tests.e2e.plain_hosts import tls_status, wait_until_closed
 from tests.e2e.releases import each_upgrade
 from tests.support.agents.meshed_cluster import TO_API, meshed
 from tests.support.agents.processes import AgentProcess, wait_until
@@ -100,7 +101,7 @@ def test_a_running_cluster_is_hardened_and_no_request_fails(release: str, tmp_pa
             writer.use(other)
             wait_until(lambda: set(speaking(web).values()) == {"certified"}, why=lambda: str(speaking(web)))
             for required in (b"true", b"false", b"true"):
-                assert web.request("PUT", "/v1/operator/tls", b'{"Required": %s}' % required)[0] == 200
+                assert cluster.leader().request("PUT", "/v1/operator/tls", b'{"Required": %s}' % required)[0] == 200
                 load.wait(100)
 
             # Whoever leads loses power with the writes that it was about to answer, at once and after the next step.
@@ -118,3 +119,22 @@ def test_a_running_cluster_is_hardened_and_no_request_fails(release: str, tmp_pa
         found = json.loads(web.get("/v1/kv/n/?keys&consistent"))
         assert len(found) == writer.count
         assert json.loads(web.get("/v1/kv/lock"))[0]["Session"] == session
+
+
+@each_upgrade
+def test_an_upgraded_cluster_closes_by_itself_and_no_request_fails(release: str, tmp_path: Path):
+    settings = {"leave_on_terminate": False}
+    with meshed(tmp_path, servers=1, clients=CLIENTS, settings=settings, checkout=checkout(release)) as world:
+        (server,), (*early, last) = world.cluster.servers, world.cluster.clients
+        with Load(world.web.address, TO_API, backs_off=True) as load:
+            load.wait(50)
+            for agent in (server, *early):
+                upgrade(agent)
+            wait_until(lambda: tls_status(server)["MembersToUpgrade"] == [last.name], why=server.log.read_text)
+            assert not tls_status(server)["Required"]
+            upgrade(last)
+            wait_until_closed(server)
+            load.wait(100)
+        assert load.failures == []
+        (pool,) = json.loads(server.get("/v1/operator/keyring"))
+        assert list(pool["PrimaryKeys"].values()) == [len(world.cluster.agents)]

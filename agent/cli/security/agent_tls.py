@@ -112,7 +112,7 @@ def require(*, force: bool, clients_by_token: bool | None = None, **_: object) -
 @click.command("prefer")
 @api_flags
 def prefer(**_: object) -> None:
-    """Accept agents without a certificate again. Needs acl:write as well as operator:write."""
+    """Accept agents without a certificate again, and admit every host. Needs acl:write as well as operator:write."""
     connect().put(TLS, body={"Required": False})
     click.echo("Agents without a certificate are accepted again.")
 
@@ -154,7 +154,7 @@ def revoke(*, node: str, compromised: bool = False, keep_join_token: bool = Fals
         click.echo("Certificates are not required, so the node can still join without one. Run `mesh tls require`.")
     elif found["GossipEncrypted"]:
         click.echo("The node also has the gossip key. Disconnect it, then replace the key: `mesh tls renew-secrets`.")
-        if not found.get("ClientsByToken"):
+        if found.get("AdmitsByAddress") or not (found.get("ClientsByToken") or found.get("GeneratedGossipKey")):
             click.echo("With that key, it can join under another name. Run `mesh tls require -clients-by-token`.")
     members = api.aside("/v1/agent/members")
     if members and fold(node) not in {fold(str(one["Name"])) for one in rows_of(members)}:
@@ -286,6 +286,26 @@ def _print_install_command(cluster_name: str, output_format: str) -> None:
         print_json(made)
     else:
         click.echo(made["Command"])
+
+
+@join_token.command("approve")
+@click.option("-node", required=True, help="The name of the host that waits.")
+@click.option("-key", required=True, help="The fingerprint of its key, from its own log or `mesh check`.")
+@click.option(
+    "-role",
+    type=click.Choice(["client", "server"]),
+    default="client",
+    show_default=True,
+    help="The role of the new agent. A server receives every secret.",
+)
+@api_flags
+def approve(*, node: str, key: str, role: str, **_: object) -> None:
+    """Admit a host that has asked to join by a seed address. It then joins by itself.
+
+    The host's log and `mesh check` show this command. The approval is valid for a day.
+    """
+    connect().put(f"{TLS}/approve", body={"Node": node, "Role": role, "Key": key})
+    click.echo(f"{node} is approved as a {role}, and joins within seconds.")
 
 
 @join_token.command("list")

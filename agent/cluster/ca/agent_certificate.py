@@ -8,7 +8,7 @@ import hmac
 import logging
 import random
 import ssl
-from collections.abc import Callable, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import Protocol
 
@@ -20,6 +20,7 @@ from agent.common.rpc.port_tls import PortTls, Shown
 from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from mesh.ca import agents
+from mesh.ca.admission import approval_command
 from mesh.ca.agents import proof
 from mesh.ca.parsing import converting_errors
 from mesh.errors import Code, MeshError, Refused
@@ -31,6 +32,8 @@ _LOG = logging.getLogger("mesh.ca")
 RETRY_S_MIN, RETRY_S_MAX = 0.2, 5.0  # a rebuilt host retries until gossip marks its old instance as gone
 LOOK_S = 3600.0  # interval between checks of the certificate's age
 FILE = "agent-identity.json"
+
+JoinSender = Callable[[JoinCall], Awaitable[JoinResponse]]
 
 
 class SavedIdentity(msgspec.Struct, frozen=True):
@@ -152,6 +155,12 @@ class AgentCertificate:
         self._notify = tell
         self.is_withdrawn = False
         """True if a renewal was denied because this node is revoked or replaced."""
+        self.approval_command = ""
+        """The command that admits this agent, while it waits for that."""
+        self.pin = agents.pin_of(agents.load_request(agents.request(agents.load_key(saved.key_pem), node)))
+        """The fingerprint of this agent's public key."""
+        self._stored = saved if saved.chain_pem else None
+        self._round = trio.CancelScope()
         self._has_update = trio.Event()
 
     async def run(self) -> None:
@@ -166,14 +175,13 @@ class AgentCertificate:
             self._notify()
         while True:
             try:
-                if self._needs_certificate():
-                    await self._certify()
-                    self.is_withdrawn = False
-                    self._notify()
-                self._has_update.set()
-                trust = await self._source.next(self._port.trust, trio.current_time() + LOOK_S)
-                if trust is not None:
-                    self._port.change(trust=trust)
+                with trio.CancelScope() as self._round:
+                    if self._needs_certificate():
+                        await self._certify()
+                    self._has_update.set()
+                    trust = await self._source.next(self._port.trust, trio.current_time() + LOOK_S)
+                    if trust is not None:
+                        self._port.change(trust=trust)
                 backoff.reset()
             except MeshError as error:
                 pause_s = backoff.fail()
@@ -197,8 +205,6 @@ class AgentCertificate:
         return is_old or not agents.is_signed_by(certificate, trust.roots[:1])
 
     async def _certify(self) -> None:
-        key = agents.load_key(self._saved.key_pem)
-        csr_der = agents.request(key, self._node)
         self._port.renew_contexts()
         await self._source.ready()
         self._port.renew_contexts()  # the wait may have outlasted the certificate
@@ -210,7 +216,7 @@ class AgentCertificate:
                 raise Refused(f"{self._node} was revoked: it can rejoin only with a join token")
             chain_pem = agents.sign(
                 authority,
-                agents.load_request(csr_der),
+                agents.load_request(agents.request(agents.load_key(self._saved.key_pem), self._node)),
                 self._role,
                 node=self._node,
                 datacenter=self._datacenter,
@@ -220,9 +226,38 @@ class AgentCertificate:
                 admitted_at_s=admitted_at_s,
             )
         else:
-            chain_pem, trust = await self._request_certificate(csr_der)
+            chain_pem, trust = await self._request_certificate(self._source.join)
+        self._use(chain_pem, trust)
+
+    def _use(self, chain_pem: str, trust: AgentTrust) -> None:
+        self.is_withdrawn, self.approval_command = False, ""
         self._port.change(shown=Shown(chain_pem, self._saved.key_pem, is_certified=True), trust=trust)
+        self._notify()
+        self._has_update.set()
         _LOG.info("this agent has obtained a new certificate from the cluster's CA")
+
+    async def obtain(self, send: JoinSender, *, voucher: bytes = b"", is_move: bool = False) -> None:
+        """Request a certificate from a server that gossip may not list. With `is_move`, it is another cluster's.
+
+        Raises MeshError, and then keeps the current certificate.
+        """
+        try:
+            chain_pem, trust = await self._request_certificate(send, voucher=voucher, is_move=is_move)
+        except Refused as error:
+            self.is_withdrawn |= error.code == Code.NODE_REPLACED
+            raise
+        if is_move:
+            self._port.vouched.clear()
+            self._saved = msgspec.structs.replace(self._saved, seeds=self._saved.seeds if self._saved.is_linked else ())
+        self._use(chain_pem, trust)
+        self._round.cancel()
+
+    def offer_trust(self, trust: AgentTrust) -> None:
+        """Use the settings of a verified server, if they are newer or if a restore has changed the cluster's ID."""
+        known = self._port.trust
+        if trust.roots and (trust.index > known.index or trust.cluster_id != known.cluster_id):
+            self._port.change(trust=trust)
+            self._round.cancel()
 
     def _admitted_at_s(self) -> float:
         shown = self._port.shown
@@ -230,22 +265,30 @@ class AgentCertificate:
             return 0.0
         return agents.read_agent(agents.load_pem(shown.chain_pem).public_bytes(agents.DER)).member_since_s
 
-    async def _request_certificate(self, csr_der: bytes) -> tuple[str, AgentTrust]:
+    async def _request_certificate(
+        self, send: JoinSender, *, voucher: bytes = b"", is_move: bool = False
+    ) -> tuple[str, AgentTrust]:
         """Request a certificate from a server, and return it with the cluster's CA roots and revocations.
 
         Raises Refused if the request is denied or the server cannot be authenticated, and an RPC error if the call
         fails.
         """
-        keys = self._gossip_keys()
-        response = await self._source.join(
-            JoinCall(
-                csr_der,
-                self._node,
-                self._role,
-                certificate_pem=self._port.shown.chain_pem if self._port.shown.is_certified else "",
-                key_proof=proof(keys[0], "join", csr_der) if keys else b"",
-            )
+        keys, csr_der = self._gossip_keys(), agents.request(agents.load_key(self._saved.key_pem), self._node)
+        call = JoinCall(
+            csr_der,
+            self._node,
+            self._role,
+            certificate_pem=self._port.shown.chain_pem if self._port.shown.is_certified and not is_move else "",
+            key_proof=proof(keys[0], "join", csr_der) if keys else b"",
+            voucher=voucher,
         )
+        try:
+            response = await send(call)
+        except Refused as error:
+            is_waiting = error.code == Code.NEEDS_APPROVAL
+            self.approval_command = approval_command(self._node, self._role, self.pin) if is_waiting else ""
+            self._has_update.set()
+            raise
         known = self._port.trust.roots
         proven = any(
             hmac.compare_digest(proof(key, "trust", csr_der + encode(response.trust.roots)), response.proof)
@@ -271,22 +314,24 @@ class AgentCertificate:
     async def _save(self, level: int) -> bool:
         """Return False if the write fails, and log that at `level`."""
         port = self._port
-        if self._folder is None or not port.shown.is_certified or port.given.shown is not None:
+        if self._folder is None or port.given.shown is not None:
+            return True
+        if not port.shown.is_certified and not self.approval_command:  # an approval names the key, so that must last
             return True
         wanted = SavedIdentity(
             port.shown.key_pem,
-            port.shown.chain_pem,
+            port.shown.chain_pem if port.shown.is_certified else "",
             port.trust,
             tuple(sorted(port.vouched)),
             self._source.authority(),
             self._saved.seeds,
             self._saved.is_linked,
         )
-        if wanted == self._saved:
+        if wanted == self._stored:
             return True
         try:
             await trio.to_thread.run_sync(save_identity, self._folder, wanted)
-            self._saved = wanted
+            self._stored = wanted
         except OSError as error:
             _LOG.log(level, "cannot save this agent's certificate to %s; retrying: %s", self._folder / FILE, error)
             return False

@@ -12,6 +12,7 @@ from contextlib import suppress
 from functools import partial
 
 import trio
+from msgspec.structs import replace
 
 from agent.cluster.gossip.servers import JOIN_TOKEN_ADVICE
 from agent.cluster.gossip.streams import GossipStreams, TruncatedStream
@@ -24,10 +25,10 @@ from agent.system.net.endpoints import bind_sockets, resolve
 from agent.system.subscribers import Subscribers
 from mesh.causes import Cause, Caused, as_caused, restate
 from mesh.coordinate import Coordinate
-from mesh.errors import Code, ConfigError, ProtocolError, Unreachable
+from mesh.errors import Code, ConfigError, MeshError, ProtocolError, Unreachable
 from mesh.gossip.admission import AdmissionRule, admit_all
 from mesh.gossip.config import GossipConfig
-from mesh.gossip.events import GossipEvent, MemberEvent, MemberJoined, NameConflicted, QueryReceived
+from mesh.gossip.events import GossipEvent, MemberEvent, MemberJoined, MemberReaped, NameConflicted, QueryReceived
 from mesh.gossip.fields import host_of
 from mesh.gossip.internal_queries import KeepKeys, skip_saving
 from mesh.gossip.keyring import NONCE_BYTES, Keyring
@@ -49,7 +50,7 @@ from mesh.gossip.outputs import (
 from mesh.gossip.packet import DATAGRAM_BYTES_MAX
 from mesh.gossip.serf import RetentionRule, keep_as_configured
 from mesh.gossip.serf_messages import encode_tags
-from mesh.gossip.stream import PushPull, StreamError
+from mesh.gossip.stream import Greeting, PushPull, StreamError, encode_stream
 from mesh.gossip.wire_error import WireError
 
 _LOG = logging.getLogger("mesh.gossip")
@@ -70,6 +71,10 @@ _REJOIN_STAGGER_S = 0.5  # how long `rejoin` waits for one peer before it also t
 RECONNECT_PINGS_MAX = 128
 RECONNECT_TIMEOUT_S = 1.0
 _QUIET_REASONS = frozenset({"refuted", "probe-failed", "stall"})
+
+
+async def _keep_keys_apart(_endpoint: tuple[str, int], _is_named: bool) -> bool:  # noqa: FBT001 - a callback
+    return False
 
 
 class QueryResult:
@@ -133,6 +138,17 @@ class GossipDriver:
         self.join_error = ""
         """The error for each address of the latest join, or "" if that join succeeded or a member has appeared."""
         self.member_events = Subscribers[[MemberEvent]]()
+        self.answer_greeting: Callable[[Greeting], Greeting] = lambda _: Greeting()
+        """Callback that returns the response to a greeting."""
+        self.resolve_key_mismatch: Callable[[tuple[str, int], bool], Awaitable[bool]] = _keep_keys_apart
+        """Callback for a join that failed for lack of a common key. It gets the peer's address and whether `join` named
+        that, and returns whether to try again. It may raise a MeshError with a better reason."""
+        self.expects_other_keys: Callable[[], bool] = bool
+        """Callback that is true if joins normally begin with a key mismatch, which is then not logged."""
+        self.source_problem: Callable[[str], str] = lambda _: ""
+        """Callback that returns the reason to reject all traffic from an IP address, or ""."""
+        self.dials = Subscribers[[str]]()
+        """Notified of each IP address that `join` or `rejoin` is about to call."""
         self._clocks = Clocks()
         self._node = self._make_node(advertise[1] or bind[1] or 1)
         self._udp: socket.socket | None = None
@@ -181,6 +197,38 @@ class GossipDriver:
         self._clocks = clocks
         self._node = self._make_node(self._node.local_member().port)
 
+    def set_keys(self, keys: Sequence[bytes]) -> None:
+        """Replace the keyring."""
+        self.keyring = Keyring(keys, partial(os.urandom, NONCE_BYTES)) if keys else None
+        self._node.set_keyring(self.keyring)
+
+    def allow_plaintext(self, *, incoming: bool, outgoing: bool) -> None:
+        """Accept or send unencrypted messages despite a keyring, while the pool begins to encrypt."""
+        self._node.allow_plaintext(incoming=incoming, outgoing=outgoing)
+
+    def forget_members(self) -> None:
+        """Start again as the only member, so that nothing from the former pool reaches the next one."""
+        others = [member for member in self._node.members() if member.name != self._name]
+        if not others:
+            return
+        self._clocks = self._node.clocks()
+        self._node = self._make_node(self._node.local_member().port)
+        self._node.start(trio.current_time())
+        for query in self._queries.values():
+            query.ended.set()
+        for member in others:
+            self._report(MemberReaped(replace(member, status="failed")))
+        self._flush()
+
+    async def greet(self, endpoint: tuple[str, int], greeting: Greeting) -> Greeting:
+        """Send a greeting and return the response, which is empty if the peer sends none."""
+        request = encode_stream(greeting, keyring=None, label=self._config.label)
+        with suppress(Unreachable, ProtocolError):
+            reply = await self._streams.exchange(endpoint, request, self._config.stream_timeout_s)
+            if isinstance(reply, Greeting):
+                return reply
+        return Greeting()
+
     def clocks(self) -> Clocks:
         """Return Serf's Lamport clocks, to be saved for the next run."""
         return self._node.clocks()
@@ -211,7 +259,10 @@ class GossipDriver:
             nonlocal reached
             async with limiter:
                 if not (skips_known and reached and self._node.is_alive_at(endpoint)):
-                    failure = await self._push_pull(endpoint, join=True, ignore_history=ignore_history)
+                    self.dials.tell(endpoint[0])
+                    failure = await self._push_pull(
+                        endpoint, join=True, ignore_history=ignore_history, is_named=not skips_known
+                    )
                     if failure is None:
                         reached += 1
                         if skips_known:  # the remaining addresses may take minutes to fail
@@ -466,7 +517,10 @@ class GossipDriver:
                     # Linux reports here that an earlier packet hit a closed port. Probes detect the failure.
                     self._node.note("receive-failed", f"reading gossip packets: {error}")
                     break
-                self._node.receive_datagram(data, (source[0], source[1]), now)
+                if problem := self.source_problem(source[0]):
+                    self._node.note("not-admitted", f"dropped a gossip packet: {problem}")
+                else:
+                    self._node.receive_datagram(data, (source[0], source[1]), now)
             self._flush()
 
     def _send_datagram(self, output: SendDatagram) -> None:
@@ -582,8 +636,24 @@ class GossipDriver:
         text = "exchanging state with %s failed: %s"
         self._repeats.log("push-pull-failed", level, text, join_address(output.endpoint), failure)
 
-    async def _push_pull(self, endpoint: tuple[str, int], *, join: bool, ignore_history: bool = False) -> str | None:
+    async def _push_pull(
+        self, endpoint: tuple[str, int], *, join: bool, ignore_history: bool = False, is_named: bool = False
+    ) -> str | None:
         """Exchange gossip state with the member at `endpoint` over TCP. Return an error message, or None on success."""
+        exchange, keyring = (
+            partial(self._exchange_state, endpoint, join=join, ignore_history=ignore_history),
+            self.keyring,
+        )
+        failure = await exchange()
+        if not (join and failure and as_caused(failure).cause == Cause.GOSSIP_KEY):
+            return failure
+        try:
+            is_resolved = self.keyring is not keyring or await self.resolve_key_mismatch(endpoint, is_named)
+        except MeshError as error:
+            return as_caused(error)
+        return await exchange() if is_resolved else failure
+
+    async def _exchange_state(self, endpoint: tuple[str, int], *, join: bool, ignore_history: bool) -> str | None:
         try:
             reply = await self._streams.exchange(
                 endpoint, self._node.push_pull_request(join=join), self._config.stream_timeout_s
@@ -672,9 +742,20 @@ class GossipDriver:
             self._node.counters["stream-cut"] += 1
             return
         except WireError as error:
-            self._node.refuse(error, host)
-            self._flush()
+            if error.reason == "decrypt" and self.expects_other_keys():
+                self._node.counters[error.reason] += 1
+            else:
+                self._node.refuse(error, host)
+                self._flush()
             await stream.send_all(self._node.refusal(as_caused(error)))
+            return
+        if isinstance(message, Greeting):
+            await stream.send_all(encode_stream(self.answer_greeting(message), keyring=None, label=self._config.label))
+            return
+        if problem := self.source_problem(host):
+            self._node.note("not-admitted", f"rejected a gossip stream: {problem}")
+            self._flush()
+            await stream.send_all(self._node.refusal(Caused(problem, Cause.JOIN_REJECTED)))
             return
         if isinstance(message, PushPull):  # its cost grows with the pool, and many members may rejoin together
             await _STATE_EXCHANGES.enter()

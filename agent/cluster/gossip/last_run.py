@@ -64,6 +64,11 @@ def saved_peers(data_dir: str, pool: str) -> list[Address]:
     return list(filter(None, map(split_address, {**saved.servers, **saved.peers}.values())))
 
 
+def saved_servers(data_dir: str) -> list[Address]:
+    """Return the LAN gossip addresses of the servers that the agent's previous run saved."""
+    return list(filter(None, map(split_address, _load_snapshot(_snapshot_path(data_dir, "local")).servers.values())))
+
+
 def peers_to_save(members: Sequence[Member], name: str, own: Sequence[tuple[str, int]]) -> list[Member]:
     """Return up to PEERS_MAX live members, evenly spread over `members`, which is sorted by name.
 

@@ -42,8 +42,10 @@ PEERING_PORT_TAG = "grpc_tls_port"  # servers: the port on which they accept pee
 EXTERNAL_TAG = "ext"  # servers: the RPC address for agents outside their network, as host:port
 LINKS_TAG = "links"  # servers: "1" while they know linked members (mesh.gossip.links)
 UNCHECKED_TAG = "unchecked"  # servers: "1" from a start without data until the check before an upgrade has passed
+STAGE_TAG = "stage"  # the `Stage` that the agent has reached; present only while its cluster closes
 ENCRYPTED, CERTIFIED = "1", "2"
 WAN_PORT_TAG = "wan_join_port"  # LAN pool only: a server's WAN gossip port, or 0 if WAN gossip is disabled
+WAN_POOL = "*"  # the name of the WAN pool in a greeting, which no datacenter has
 JOIN_TOKEN_ADVICE = (  # for an agent without a gossip key
     "stop this agent, move its data directory elsewhere, and run here what `mesh join-token create -command` prints "
     "on a server"

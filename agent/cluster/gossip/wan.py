@@ -1,6 +1,9 @@
 """The WAN gossip pool, which connects the servers of all datacenters.
 
 It has its own port and slower timing than the LAN pool. Its members are named `<node>.<datacenter>`.
+
+Several clusters share the pool, so none of them generates a key for it. Its members are trusted as datacenters. Without
+a key, the servers of a closed cluster therefore accept its traffic only from the addresses that they know.
 """
 
 import logging
@@ -11,18 +14,21 @@ import trio
 
 from agent.cluster.gossip.driver import GossipDriver
 from agent.cluster.gossip.keyring_file import KeyringFile
-from agent.cluster.gossip.servers import OLDEST_TAG, SERVER_ROLE, WAN_PORT_TAG, ServerList, release_problem
+from agent.cluster.gossip.servers import OLDEST_TAG, SERVER_ROLE, WAN_POOL, WAN_PORT_TAG, ServerList, release_problem
 from agent.common.config import AgentConfig
 from agent.system.net.addresses import Address, join_address
 from mesh.agent_levels import AGENT_LEVEL
 from mesh.causes import Cause, Caused
-from mesh.errors import Unreachable
+from mesh.errors import Refused, Unreachable
+from mesh.gossip.admission import Admission
 from mesh.gossip.config import GossipConfig
-from mesh.gossip.events import GossipEvent
+from mesh.gossip.events import GossipEvent, MemberEvent
 from mesh.gossip.members import Member
+from mesh.gossip.stream import Greeting
 
 _LOG = logging.getLogger("mesh.agent")
 
+KNOWN_HOSTS_MAX = 4096
 FLOOD_INTERVAL_S = 60.0  # as in Consul; a new LAN server is also joined immediately
 
 
@@ -53,7 +59,12 @@ class WanPool:
         lan_members: Callable[[], tuple[Member, ...]],
         rng: random.Random,
         on_event: Callable[[GossipEvent], None],
+        admits_stranger: Callable[[str], bool],
     ) -> None:
+        """Create the pool. `admits_stranger` returns whether an unknown IP address may join without a gossip key."""
+        self._admits_stranger = admits_stranger
+        self._servers = servers
+        self._known_hosts: dict[str, None] = {}  # the members' and the dialled addresses, the latest last
         port = config.ports.serf_wan
         self._datacenter = config.datacenter
         self._lan_members = lan_members
@@ -75,12 +86,43 @@ class WanPool:
             admit_member=release_problem,
             keep_keys=keys.save,
         )
+        self.gossip.answer_greeting = lambda _: Greeting(pool=WAN_POOL)
+        self.gossip.resolve_key_mismatch = self._require_wan_port
+        self.gossip.dials.add(self._add_host)
+        if not (keys.keys or gossip.allowed_networks):
+            self.gossip.source_problem = self._source_problem
+        self._is_allowed = Admission(gossip).allows
         if config.token_datacenter != config.datacenter:
             servers.upgrade_changes.add(lambda: self._publish_oldest(servers.oldest_level))
 
     def _handle_event(self, event: GossipEvent) -> None:
         self._rejected.handle_event(event, is_wan=True)
+        if isinstance(event, MemberEvent):
+            self._add_host(event.member.address)
         self._on_event(event)
+
+    def _add_host(self, host: str) -> None:
+        self._known_hosts.pop(host, None)
+        self._known_hosts[host] = None
+        if len(self._known_hosts) > KNOWN_HOSTS_MAX:
+            del self._known_hosts[next(iter(self._known_hosts))]
+
+    def _source_problem(self, host: str) -> str:
+        is_known = host in self._known_hosts or any(server.address[0] == host for server in self._servers.all())
+        if is_known or self._admits_stranger(host):
+            return ""
+        return (
+            f"{host} is new to the WAN pool; to admit it, run `mesh join -wan {host}` on a server of {self._datacenter}"
+        )
+
+    def accepts_without_key(self, host: str) -> bool:
+        """Return whether the pool has no key, and accepts traffic from this IP address."""
+        return self.gossip.keyring is None and self._is_allowed(host) and not self.gossip.source_problem(host)
+
+    async def _require_wan_port(self, endpoint: Address, _is_named: bool) -> bool:  # noqa: FBT001 - a callback
+        if (await self.gossip.greet(endpoint, Greeting())).pool not in ("", WAN_POOL):
+            raise Refused(Caused("this port is for LAN pools; specify the WAN port, or omit -wan", Cause.WAN_PORT))
+        return False
 
     def _publish_oldest(self, level: int) -> None:
         """Report the oldest agent to the primary datacenter, which then rejects the restrictions that it ignores."""

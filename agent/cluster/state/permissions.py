@@ -9,6 +9,7 @@ from agent.common.rpc.calls import (
     AdoptNamesCall,
     AgentTlsAction,
     AgentTlsCall,
+    ApproveHost,
     ArchiveCall,
     BootstrapCall,
     Call,
@@ -61,6 +62,7 @@ from agent.common.rpc.calls import (
     ProxyStatusCall,
     ReadIndexCall,
     RecoveryKeyCall,
+    RejoinCall,
     ReleaseNamesCall,
     RemoveDatacenterCall,
     RemoveNodeCall,
@@ -222,6 +224,8 @@ def _exposes_secrets(state: AgentTls, action: AgentTlsAction) -> bool:
         case CreateJoinToken():
             # A client receives the gossip key, which is enough to add a server unless servers need a join token.
             return action.role == "server" or action.replaces or bool(action.services) or not state.guards_servers
+        case ApproveHost():
+            return action.role == "server" or not state.admission.gossip_key
     return False
 
 
@@ -293,6 +297,7 @@ _RULES: Final[Mapping[type[object], Callable[[Store, AclAuthorizer, Any], None]]
     NodeDigestCall: _require_agent,
     ReadIndexCall: _require_agent,
     RecoveryKeyCall: _acl_write,
+    RejoinCall: _allow_all,  # the certificate is the credential; see agent.common.rpc.roles
     RevocationNoticeCall: _require_agent,  # the handler requires a server's certificate
     RemoveDatacenterCall: _operator_write,
     RemoveNodeCall: _operator_write,

@@ -9,6 +9,7 @@ from pathlib import Path
 import msgspec
 
 from agent.system.net import netlink
+from mesh.ca.admission import Place, place_of
 
 _SIOCGIFFLAGS = 0x8913  # Linux, <linux/sockios.h>
 _RTM_GETADDR = 22
@@ -36,6 +37,11 @@ def interface_addresses() -> tuple[InterfaceAddress, ...]:
         return tuple(address for message in messages for address in _address(message, default))
     except OSError:
         return ()
+
+
+def place_of_peer(host: str) -> Place:
+    """Return whether an IP address is this machine's, in a private network, or elsewhere."""
+    return place_of(host, {str(one.ip.ip) for one in interface_addresses()})
 
 
 def _address(message: bytes, default: set[str]) -> list[InterfaceAddress]:

@@ -226,6 +226,16 @@ KEYS: dict[str, Key] = {
         0,
         31,
     ),
+    "admission_period": Key(
+        "duration",
+        "Time for which a new cluster admits every client from a private network. The first leader's value applies.",
+        "admission_period_s",
+    ),
+    "open_admission": Key(
+        "boolean",
+        "Admit every host, and generate no gossip key. For labs, and pools with Serf or Consul. Set it on all servers.",
+        "open_admission",
+    ),
     "bootstrap_secure": Key(
         "boolean",
         "A new cluster requires agent certificates, and join tokens for new agents, from its start. Needs `bootstrap`.",

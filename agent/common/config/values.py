@@ -304,6 +304,8 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     auto_reload_config: bool = False  # reload when the sources change
     notices: tuple[str, ...] = ()  # configuration warnings to log
     bootstrap_secure: bool = False  # a new cluster requires agent certificates from its start
+    open_admission: bool = False
+    admission_period_s: float = 3600.0
     initial_protocol: str = ""  # the protocol that a new cluster starts with, instead of `auto`
     acme: AcmeSettings = msgspec.field(default_factory=AcmeSettings)
     use_gossip: bool | None = None  # None: decided when the agent joins with a token

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 from mesh.acl.usage import UsageRecord
 from mesh.agent_levels import OlderAgents
 from mesh.authz.edges import ObservedListener
+from mesh.ca.admission import Place
 from mesh.coordinate import Coordinate
 from mesh.errors import ProtocolError
 from mesh.gossip.events import UserEventReceived
@@ -807,7 +808,8 @@ class JoinCall(LeaderCall[JoinResponse], frozen=True, tag="join"):
     """An agent's request for its own certificate. It needs no client certificate, even when mTLS is required.
 
     The agent authenticates with a join token (`token_id`, `secret`), with proof that it has the gossip key
-    (`key_proof`), or with an earlier and possibly expired certificate for the same key (`certificate_pem`).
+    (`key_proof`), or with an earlier and possibly expired certificate for the same key (`certificate_pem`). Any other
+    needs a reason of `mesh.ca.admission`, such as a member's `voucher`. The receiving server sets `source` and `place`.
     """
 
     csr_der: bytes
@@ -817,9 +819,28 @@ class JoinCall(LeaderCall[JoinResponse], frozen=True, tag="join"):
     token_id: str = ""
     secret: str = ""
     key_proof: bytes = b""
+    voucher: bytes = b""
+    source: str = ""
+    place: Place = "elsewhere"
 
     def __repr__(self) -> str:
         return f"JoinCall(node={self.node!r}, role={self.role!r})"
+
+
+class RejoinResponse(msgspec.Struct, frozen=True, kw_only=True):
+    """The response to a RejoinCall. `gossip_keys` has the operator's own key only for a host that was approved."""
+
+    trust: AgentTrust
+    is_encrypted: bool
+    gossip_keys: tuple[bytes, ...]
+    seeds: tuple[str, ...]
+
+    def __repr__(self) -> str:  # omits the keys
+        return f"RejoinResponse(seeds={self.seeds})"
+
+
+class RejoinCall(Call[RejoinResponse], frozen=True, kw_only=True, tag="rejoin"):
+    """The request of an agent with a certificate for all that it needs to gossip. It works without a leader."""
 
 
 class JoinCheck(msgspec.Struct, frozen=True):
@@ -861,6 +882,8 @@ class TrustCall(Call[AgentTrust], frozen=True, tag="trust"):
 
     The server responds when the settings are newer than the state index `known_index`, or after 60 seconds. A server
     with very many agents waits longer, but at most `hold_s`.
+
+    The receiving server sets `is_anonymous`. Such a caller may get only the roots, and the revocation of its `node`.
     """
 
     wait_s: ClassVar[float] = 60.0
@@ -868,6 +891,8 @@ class TrustCall(Call[AgentTrust], frozen=True, tag="trust"):
     known_index: int = 0
     cluster_id: str = ""
     hold_s: float = 60.0
+    node: str = ""
+    is_anonymous: bool = False
 
 
 class RootExchangeResponse(msgspec.Struct, frozen=True):
@@ -961,8 +986,32 @@ class RevokeJoinToken(msgspec.Struct, frozen=True, tag="revoke_token"):
     token_id: str
 
 
+class ApproveHost(msgspec.Struct, frozen=True, kw_only=True, tag="approve"):
+    """An action that admits the host whose public key has the fingerprint `pin`."""
+
+    node: str
+    role: AgentRole
+    pin: str
+
+
+class WaitingHost(msgspec.Struct, frozen=True, kw_only=True):
+    """A host that has asked to join from the IP address `address`, and needs an approval."""
+
+    node: str
+    role: AgentRole
+    pin: str
+    address: str
+
+
 AgentTlsAction = (
-    ShowAgentTls | RequireTls | RevokeAgent | RotateAuthority | RenewServicesRoot | CreateJoinToken | RevokeJoinToken
+    ShowAgentTls
+    | ApproveHost
+    | RequireTls
+    | RevokeAgent
+    | RotateAuthority
+    | RenewServicesRoot
+    | CreateJoinToken
+    | RevokeJoinToken
 )
 
 
@@ -1016,6 +1065,10 @@ class AgentTlsReport(msgspec.Struct, frozen=True, kw_only=True):
     # The limits of the revocations of service certificates.
     revocation_gaps: tuple[str, ...] = ()
     outage_warnings: tuple[str, ...] = ()
+    admits_by_address: bool = False
+    has_generated_key: bool = False
+    waiting: tuple[WaitingHost, ...] = ()
+    members_to_upgrade: tuple[str, ...] = ()  # the cluster closes once there are none
 
     def __repr__(self) -> str:  # omits the token
         return f"AgentTlsReport(required={self.required}, members={self.members})"

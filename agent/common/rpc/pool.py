@@ -14,6 +14,7 @@ from collections.abc import Callable
 
 import trio
 
+from agent.common.rpc import calls
 from agent.common.rpc.connection import (
     IN_FLIGHT_MAX,
     PING_INTERVAL_S_MAX,
@@ -51,6 +52,7 @@ from agent.system.net.addresses import Address, join_address
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
 from mesh.errors import Code, InvalidIdentity, LimitExceeded, MeshError, OutcomeUnknown, ProtocolError, Unreachable
+from mesh.model.query import QueryResultT
 
 _LOG = logging.getLogger("mesh.rpc")
 PING_INTERVAL_S = 5.0
@@ -443,3 +445,21 @@ class RpcPool:
             elif not has_successor:
                 backoff, _ = self._failures.get(slot, (Backoff(RECONNECT_S_MIN, RECONNECT_S_MAX, self._rng), 0.0))
                 self._failures[slot] = (backoff, trio.current_time() + backoff.fail())
+
+
+async def call_once(
+    call: calls.Call[QueryResultT], server: Address, tls: PortTls, rng: random.Random, *, timeout_s: float
+) -> QueryResultT:
+    """Send a call on a connection of its own, and return the result. Raises MeshError as `RpcPool.call` does."""
+    pool = RpcPool(rng, tls=tls)
+    outcome: bytes | MeshError
+    async with trio.open_nursery() as nursery:
+        await nursery.start(pool.run)
+        try:
+            outcome = await pool.call(server, calls.CALLS.encode(call), timeout_s=timeout_s)
+        except MeshError as error:  # raised below, so that the nursery does not wrap it in a group
+            outcome = error
+        nursery.cancel_scope.cancel()
+    if isinstance(outcome, MeshError):
+        raise outcome
+    return calls.decode_result(call, outcome)

@@ -244,6 +244,26 @@ class PortTls:
 
     # -- outgoing connections
 
+    def copy(self) -> "PortTls":
+        """Return the current settings for a connection of its own, to a server that gossip may not list."""
+        return self._for_unknown_server(self.shown, self.trust, self.given)
+
+    def without_trust(self) -> "PortTls":
+        """Return the settings of an agent that belongs to no cluster yet. The operator's CA still applies."""
+        shown = self.shown._replace(is_certified=False)
+        return self._for_unknown_server(shown, AgentTrust(), self.given._replace(shown=None))
+
+    def _for_unknown_server(self, shown: Shown, trust: AgentTrust, given: ConfiguredTls) -> "PortTls":
+        return PortTls(
+            shown,
+            trust,
+            datacenter=self._datacenter,
+            unix_time_s=self._unix_time_s,
+            find=lambda _: None,
+            key_folder=self._key_folder,
+            given=given,
+        )
+
     def without_certificate(self) -> "PortTls":
         """Return settings that verify servers in the same way, but present no certificate."""
         return PortTls(

@@ -12,9 +12,10 @@ from agent.common.rpc.calls import (
     LeaderCall,
     LinkCall,
     MeetCall,
+    RejoinCall,
     TrustCall,
 )
-from mesh.errors import Refused
+from mesh.errors import Code, Refused
 
 
 def require_role(call: Call[object], caller: Caller, *, datacenter: str, is_closed: bool) -> None:
@@ -24,10 +25,12 @@ def require_role(call: Call[object], caller: Caller, *, datacenter: str, is_clos
     calls, because a forwarding server is trusted to have checked the original caller.
     """
     if caller.role in ("unknown", "outsider"):
-        if (is_closed or caller.role == "outsider") and not is_self_authenticating(call):
+        needs_certificate = is_closed or caller.role == "outsider" or isinstance(call, RejoinCall)
+        if needs_certificate and not is_self_authenticating(call):
             raise Refused(
                 "this cluster accepts calls only from agents with a certificate, and this agent presented none: "
-                "admit it with `mesh join-token create`"
+                "admit it with `mesh join-token create`",
+                code=Code.NEEDS_CERTIFICATE,
             )
         return
     name = f"{caller.node or 'this agent'} of datacenter {caller.datacenter}"

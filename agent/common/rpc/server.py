@@ -314,7 +314,7 @@ class RpcServer:
         if reason and not is_self_authenticating(CALLS.decode(body)):
             self._repeats.warning("too old", "rejected a call from %s: %s", peer, reason)
             raise Refused(reason)
-        return self._handler(body, caller)
+        return self._handler(body, caller if caller.datacenter else caller._replace(host=peer))
 
     def _recheck_connections(self) -> None:
         """Close connections that the changed trust settings no longer allow.

@@ -196,6 +196,7 @@ class Api:
             reload=reload,
             xds_ports=lambda: host.external.ports,
             all_members=cluster.all_members,
+            join_lan=cluster.join,
             remove_node=lambda token, call: backend.on_behalf(token).ask(call),
             remove_datacenter=lambda token, name: backend.on_behalf(token).ask(RemoveDatacenterCall(name)),
         )

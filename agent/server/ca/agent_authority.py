@@ -26,10 +26,12 @@ from agent.cluster.gossip.servers import (
     ServerMember,
     is_own_address,
 )
+from agent.common.config import AgentConfig
 from agent.common.rpc.calls import (
     AgentTlsAction,
     AgentTlsMember,
     AgentTlsReport,
+    ApproveHost,
     CreateJoinToken,
     FederateCall,
     JoinCall,
@@ -37,6 +39,8 @@ from agent.common.rpc.calls import (
     JoinResponse,
     JoinTokenInfo,
     MeetCall,
+    RejoinCall,
+    RejoinResponse,
     RenewServicesRoot,
     RequireTls,
     RevokeAgent,
@@ -45,12 +49,15 @@ from agent.common.rpc.calls import (
     RotateAuthority,
     SetPrimaryCall,
     ShowAgentTls,
+    WaitingHost,
 )
 from agent.common.rpc.port_tls import PortTls
+from agent.server.ca.closing import members_to_upgrade
 from agent.server.ca.leaf_terms import outage_warnings
 from agent.server.ca.name_owners import NameOwners
 from agent.server.ca.node_names import NAMES_MAX, displaced_message, is_revoked, name_conflict, name_in_use
 from agent.server.ca.revocations import legacy_gaps, revocation_gaps
+from agent.server.ca.waiting_hosts import WaitingHosts
 from agent.system.net.addresses import join_address
 from agent.system.runtime import Runtime
 from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
@@ -58,20 +65,29 @@ from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.acl.host_tokens import host_tokens, tokens_of_host
 from mesh.acl.owners import checked_names
 from mesh.ca import agents
+from mesh.ca.admission import Candidate, Policy, Verdict, approval_command, decide
 from mesh.ca.agents import proof
 from mesh.ca.parsing import converting_errors
 from mesh.errors import Code, NoLeader, NotFound, Refused
+from mesh.gossip.admission import Admission as Networks
+from mesh.gossip.links import is_linked
 from mesh.gossip.members import Member
 from mesh.model.agent_tls import (
+    APPROVAL_S,
+    Admission,
     AgentKey,
+    AgentRole,
     AgentRoot,
     AgentTls,
     AgentTrust,
+    Approval,
     JoinToken,
     OtherDatacenter,
+    Stage,
     datacenter_pattern,
 )
 from mesh.model.command import AclDelete, AgentKeySet, AgentTlsSet, Applied, Command, CommandResult, Deregister
+from mesh.model.formats import Level
 from mesh.names import fold, is_datacenter_name, is_node_name
 from mesh.state.store import Store
 from mesh.wire import encode
@@ -99,13 +115,24 @@ def trust_of(store: Store, now_s: float, given: tuple[str, ...] = ()) -> AgentTr
     return AgentTrust(
         cluster_id=store.cluster_id,
         roots=(*(root.certificate_pem for root in counting), *given),
-        required=state.required,
+        required=state.is_closed,
         revoked=state.revoked,
         datacenters=state.datacenters,
         index=state.modify_index,
         host_tokens=state.host_tokens,
         admissions_since_s=state.admissions_since_s,
+        admits_by_address=not state.required,
+        stage=state.admission.stage,
+        open_until_s=state.admission.open_until_s,
+        has_generated_key=bool(state.admission.gossip_key),
     )
+
+
+def makes_server(action: AgentTlsAction) -> bool:
+    """Return whether an operator's action lets a new host become a server."""
+    if isinstance(action, RequireTls):
+        return not action.required
+    return isinstance(action, ApproveHost | CreateJoinToken) and action.role == "server"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -135,14 +162,17 @@ class AgentAuthority:
         server_addresses: Callable[[], Sequence[str]],
         renew_services: Callable[[RenewServicesRoot], Awaitable[None]],
         port: PortTls,
+        config: AgentConfig,
         owners: Callable[[], NameOwners],
+        responding: Callable[[Sequence[Member]], Awaitable[Sequence[Member]]],
     ) -> None:
         """Create the CA.
 
         `keys` and `wan_keys` are functions that return the LAN and WAN gossip keys. `others` is a function that returns
         the servers of remote datacenters. `server_addresses` is a function that returns the local servers' RPC
         addresses, which are written into join tokens. `port` holds the TLS settings of this server's RPC port,
-        including any certificates that the operator has configured.
+        including any certificates that the operator has configured. `responding` pings members, and returns those that
+        respond.
         """
         self._store = store
         self._apply = apply
@@ -150,13 +180,16 @@ class AgentAuthority:
         self._node = node
         self._datacenter = datacenter
         self._members = members
-        self._keys = keys
+        self._own_keys = keys
+        self._config = config
+        self._waiting = WaitingHosts()
         self._wan_keys = wan_keys
         self._others = others
         self._server_addresses = server_addresses
         self._renew_services = renew_services
         self._port = port
         self._owners = owners
+        self._responding = responding
         # One lock per node name, so that two agents cannot both claim it. Other names share a Raft commit.
         self._admitting: WeakValueDictionary[str, trio.Lock] = WeakValueDictionary()
         self._changing = trio.Lock()  # concurrent changes would fail each other's compare-and-set
@@ -169,11 +202,23 @@ class AgentAuthority:
             first = replace(state, host_tokens=is_secure)
             if is_secure:
                 first = replace(first, required=True, servers_by_token=True, clients_by_token=True)
+            elif self._has_admission:
+                open_until_s = self._runtime.unix_time_s() + self._config.admission_period_s
+                first = replace(first, admission=Admission(open_until_s=open_until_s))
             return state if state.roots else replace(first, roots=(self._new_root(None),))
 
         if not self._store.agent_tls.roots:
             await self.change(created)
             _LOG.info("created the CA for agent certificates")
+
+    @property
+    def _has_admission(self) -> bool:
+        """True unless a server of `PREVIOUS` remains, which could not store that state."""
+        return self._store.formats >= Level.ONE_SET_OF_DEFAULTS
+
+    def _keys(self) -> Sequence[bytes]:
+        generated = self._store.agent_tls.admission.gossip_key  # a moment before this server's keyring has it
+        return self._own_keys() or ((generated,) if generated else ())
 
     def _trust(self) -> AgentTrust:
         return trust_of(self._store, self._runtime.unix_time_s(), self._port.given.roots)
@@ -219,10 +264,12 @@ class AgentAuthority:
             try:
                 await self._admit(call, csr)
             except Refused as error:
-                _LOG.warning(
-                    "denied the certificate request of node %s (role: %s): %s", call.node[:128], call.role, error
-                )
+                host = WaitingHost(node=call.node, role=call.role, pin=agents.pin_of(csr), address=call.source)
+                if error.code != Code.NEEDS_APPROVAL or self._waiting.add(host, trio.current_time()):
+                    text = "denied the certificate request of node %s (role: %s): %s"
+                    _LOG.warning(text, call.node[:128], call.role, error)
                 raise
+        self._waiting.remove(agents.pin_of(csr))
         state, now_s = self._store.agent_tls, self._runtime.unix_time_s()
         now_s = max(now_s, state.revoked.get(call.node, 0.0) + 1.0)
         certificate_pem = agents.sign(
@@ -248,6 +295,20 @@ class AgentAuthority:
             seeds=self._seeds() if call.token_id else (),
             external_addresses=self._external_addresses() if call.token_id else (),
         )
+
+    async def rejoin(self, call: RejoinCall) -> RejoinResponse:
+        """Return the gossip keys and seeds to an agent with a certificate, which proves that it has its private key."""
+        admission, keys, trust = self._store.agent_tls.admission, tuple(self._keys()), self._trust()
+        if not trust.roots:
+            raise NoLeader("this server has not loaded the agent CA yet; try again")
+        is_approved = any(approval.node == call.asker.agent for approval in admission.approvals)
+        if keys and not admission.gossip_key and not is_approved:
+            return RejoinResponse(trust=trust, is_encrypted=True, gossip_keys=(), seeds=self._seeds())
+        return RejoinResponse(trust=trust, is_encrypted=bool(keys), gossip_keys=keys, seeds=self._seeds())
+
+    def is_waiting(self, pin: str) -> bool:
+        """Return whether the host with this key has recently asked to join, and needs an approval."""
+        return any(host.pin == pin for host in self._waiting.current(trio.current_time()))
 
     def is_outside(self, call: JoinCheckCall) -> bool:
         """Return whether a client has called an external address, and so cannot be expected to reach gossip ports."""
@@ -283,12 +344,15 @@ class AgentAuthority:
         if call.token_id:
             token = self._join_token(state, call, pin)
             may_replace, services = token.replaces, token.services
-        elif problem := self._problem(call, csr, state):
-            raise Refused(problem)
+        elif call.certificate_pem:
+            if problem := self._renewal_problem(call, csr, state):
+                raise Refused(problem)
+            may_replace = True
         else:
-            may_replace = bool(call.certificate_pem)  # a renewal
-        # A server can read every key anyway, and so can anybody while certificates are optional.
-        needs_free_name = not may_replace and call.role == "client" and self._port.is_closed
+            await self._require_admission(call, pin)
+            may_replace = False
+        # A server can read every key anyway. Hosts that an address can admit trust each other.
+        needs_free_name = not may_replace and call.role == "client" and self._is_required()
         name_problem = self._name_check(call.node, pin) if needs_free_name else lambda: ""
         if problem := name_problem():
             raise Refused(problem)
@@ -318,34 +382,77 @@ class AgentAuthority:
         servers = (one for one in self._members() if one.tags.get("role") == SERVER_ROLE and one.status == "alive")
         return tuple(join_address((one.address, one.port)) for one in servers)
 
-    def _problem(self, call: JoinCall, csr: x509.CertificateSigningRequest, state: AgentTls) -> str:
-        """Check the certificate request of an agent that has no join token.
+    def _is_required(self) -> bool:
+        return self._store.agent_tls.required or self._port.given.verify_incoming
 
-        Return the reason for denying the request, or "" if the certificate may be issued.
-        """
-        if call.certificate_pem:
-            return self._renewal_problem(call, csr, state)
-        if rival := name_conflict(self._members(), call.node, agents.pin_of(csr)):
-            return rival
-        command = f"create one with `mesh join-token create -role {call.role}` on a cluster member"
-        if fold(call.node) in map(fold, state.revoked):
-            return f"{call.node} was revoked: it can rejoin only with a join token; {command}"
-        if call.role == "server" and state.servers_by_token:
-            return f"this cluster requires a join token for new servers; {command}"
-        if call.role == "client" and state.clients_by_token:  # a revoked host has the key, and can change its name
-            return (
-                f"this cluster requires a join token for new clients; {command}. To admit them with the gossip key, "
-                "run `mesh tls require -clients-by-token=false`"
-            )
-        keys = self._keys()
-        if any(hmac.compare_digest(proof(key, "join", call.csr_der), call.key_proof) for key in keys):
-            return ""
-        if keys:
-            return f"the agent lacks this cluster's gossip key; set `encrypt`, or use -join-token: {command}"
-        is_let_in = not (self._port.is_closed or self._external_addresses()) or (
-            not state.required and call.role == "client" and self._port.given.certifies_clients
+    def _policy(self) -> Policy:
+        state, admission = self._store.agent_tls, self._store.agent_tls.admission
+        by_token: dict[AgentRole, bool] = {"server": state.servers_by_token, "client": state.clients_by_token}
+        return Policy(
+            key_source="generated" if admission.gossip_key else "operator" if self._keys() else "none",
+            token_roles=tuple(role for role, needs_token in by_token.items() if needs_token),
+            # Behind a load balancer, every caller seems to be in a private network.
+            needs_credentials=self._is_required() or bool(self._external_addresses()),
+            certifies_clients=self._port.given.certifies_clients and not state.required,
+            is_open=admission.stage == Stage.OPEN or bool(admission.kept_open_by),
+            is_first_hour=self._runtime.unix_time_s() < admission.open_until_s,
+            enforces_acls=self._store.acl.mode.mode != "off",
         )
-        return "" if is_let_in else f"this cluster requires a join token for new agents; {command}"
+
+    def _was_revoked(self, node: str, pin: str) -> bool:
+        """Return whether the name was ever revoked, or the key is that of a revoked node."""
+        revoked = self._store.agent_tls.revoked
+        keys = self._store.agent_keys.rows
+        has_key = any(fold(name) in keys and is_revoked(self._store, name, pin) for name in revoked)
+        return has_key or fold(node) in map(fold, revoked)
+
+    async def _require_admission(self, call: JoinCall, pin: str) -> None:
+        """Raise Refused unless a host without a join token or a certificate may join under its name."""
+
+        def is_proved(given: bytes, purpose: str, content: bytes) -> bool:
+            return any(hmac.compare_digest(proof(key, purpose, content), given) for key in self._keys())
+
+        now_s, approvals = self._runtime.unix_time_s(), self._store.agent_tls.admission.approvals
+        is_excluded = call.place == "private" and not Networks(self._config.gossip_lan).allows(call.source)
+        candidate = Candidate(
+            role=call.role,
+            place="elsewhere" if is_excluded else call.place,
+            proves_key=is_proved(call.key_proof, "join", call.csr_der),
+            is_named=is_proved(call.voucher, "named", pin.encode()),
+            is_approved=any(
+                (one.node, one.role, one.pin) == (call.node, call.role, pin) and now_s < one.expires_at_s
+                for one in approvals
+            ),
+            is_revoked=self._was_revoked(call.node, pin),
+        )
+        if (verdict := decide(candidate, self._policy())) is not Verdict.ADMITTED:
+            raise self._denial(verdict, call.node, call.role, pin)
+        namesakes = [member for member in self._members() if name_conflict((member,), call.node, pin)]
+        # An agent that has lost its data cannot gossip yet, so its former self seems alive for some seconds.
+        rivals = [*filter(is_linked, namesakes), *await self._responding(namesakes)] if namesakes else []
+        if rival := name_conflict(namesakes if self._is_required() else rivals, call.node, pin):
+            raise Refused(rival, code=Code.ALREADY_EXISTS)
+
+    def _denial(self, verdict: Verdict, node: str, role: AgentRole, pin: str) -> Refused:
+        command = f"create one with `mesh join-token create -role {role}` on a cluster member"
+        state, policy = self._store.agent_tls, self._policy()
+        lacks_key = "the agent lacks this cluster's gossip key; set `encrypt`, or use -join-token"
+        if verdict is Verdict.NEEDS_APPROVAL:
+            text = f"{node} waits for an approval. On a server, run: {approval_command(node, role, pin)}"
+            return Refused(
+                f"{lacks_key}. Until then, {text}" if policy.key_source == "operator" else text,
+                code=Code.NEEDS_APPROVAL,
+            )
+        if verdict is Verdict.REVOKED:
+            return Refused(f"{node} was revoked: it can rejoin only with a join token; {command}")
+        if verdict is Verdict.NEEDS_KEY:
+            return Refused(f"{lacks_key}: {command}", code=Code.NEEDS_TOKEN)
+        text = (
+            f"this cluster requires a join token for new {role if role in policy.token_roles else 'agent'}s; {command}"
+        )
+        if role == "client" and state.clients_by_token:  # a revoked host has the key, and can change its name
+            text += ". To admit them with the gossip key, run `mesh tls require -clients-by-token=false`"
+        return Refused(text, code=Code.NEEDS_TOKEN)
 
     def _renewal_problem(self, call: JoinCall, csr: x509.CertificateSigningRequest, state: AgentTls) -> str:
         """Return why a certificate renewal is denied, or "" if it is allowed.
@@ -537,6 +644,8 @@ class AgentAuthority:
         match action:
             case ShowAgentTls():
                 pass
+            case ApproveHost():
+                await self._approve(action)
             case RequireTls():
                 await self._require(action)
             case RevokeAgent(node=node, compromised=compromised):
@@ -575,7 +684,9 @@ class AgentAuthority:
             kept = tuple(one for one in state.join_tokens if keeps_admission or not _has_admitted(one, node))
             if not state.admissions_since_s:
                 state = replace(state, admissions_since_s=revoked[node])
-            return replace(state, revoked=state.revoked | revoked, join_tokens=kept)
+            approvals = tuple(one for one in state.admission.approvals if fold(one.node) != fold(node))
+            admission = replace(state.admission, approvals=approvals, open_until_s=0.0)  # the host can change its name
+            return replace(state, revoked=state.revoked | revoked, join_tokens=kept, admission=admission)
 
         await self.change(changed)
         _LOG.warning("the certificates of %s are revoked", node)
@@ -611,6 +722,7 @@ class AgentAuthority:
         unexpired = _unexpired_tokens(state.join_tokens, next(created_at_s, self._runtime.unix_time_s()))
         now_s, members = self._runtime.unix_time_s(), tuple(map(_describe_member, self._members()))
         uncertified = (member.node for member in members if member.status == "alive" and member.speaks != "certified")
+        is_due_to_close = state.admission.stage == Stage.OPEN and not (state.required or state.admission.kept_open_by)
         return AgentTlsReport(
             revocation_gaps=(
                 *revocation_gaps(self._store.roots.rows, now_s),
@@ -621,7 +733,11 @@ class AgentAuthority:
             signed_by_old_ca=tuple(node for node, key in state.compromised.items() if key in old),
             knows_gossip_key=tuple(node for node, digest in state.gossip_digests.items() if digest in digests),
             has_authority=bool(state.roots),
-            required=state.required or self._port.given.verify_incoming,
+            required=state.is_closed or self._port.given.verify_incoming,
+            admits_by_address=not self._is_required(),
+            has_generated_key=bool(state.admission.gossip_key),
+            waiting=self._waiting.current(trio.current_time()),
+            members_to_upgrade=members_to_upgrade(self._store, self._members()) if is_due_to_close else (),
             servers_by_token=state.servers_by_token,
             clients_by_token=state.clients_by_token,
             host_tokens=state.host_tokens,
@@ -654,10 +770,12 @@ class AgentAuthority:
                 "Their logs show why; `mesh tls status` lists them all"
             )
         servers, clients = action.servers_by_token, action.clients_by_token
+        keeps_open = self._has_admission and not action.required
         await self.change(
             lambda state: replace(
                 state,
                 required=action.required,
+                admission=replace(state.admission, kept_open_by="command" if keeps_open else ""),
                 servers_by_token=state.servers_by_token if servers is None else servers,
                 clients_by_token=state.clients_by_token if clients is None else clients,
                 host_tokens=state.host_tokens if action.host_tokens is None else action.host_tokens,
@@ -729,6 +847,21 @@ class AgentAuthority:
             and (fold(one.node) in keys or not self._port.given.roots)
             and not is_revoked(self._store, one.node)
         }
+
+    async def _approve(self, action: ApproveHost) -> None:
+        now_s = self._runtime.unix_time_s()
+        candidate = Candidate(role=action.role, is_approved=True, is_revoked=self._was_revoked(action.node, action.pin))
+        if (verdict := decide(candidate, self._policy())) is not Verdict.ADMITTED:
+            raise self._denial(verdict, action.node, action.role, action.pin)
+        approval = Approval(node=action.node, role=action.role, pin=action.pin, expires_at_s=now_s + APPROVAL_S)
+
+        def added(state: AgentTls) -> AgentTls:
+            kept = [one for one in state.admission.approvals if now_s < one.expires_at_s and one.pin != action.pin]
+            return replace(state, admission=replace(state.admission, approvals=(*kept[1 - TOKENS_MAX :], approval)))
+
+        await self.change(added)
+        self._waiting.remove(action.pin)
+        _LOG.info("node %s is approved as a %s, with the key %s", action.node, action.role, action.pin)
 
     async def _create_token(self, action: CreateJoinToken) -> str:
         now_s = self._runtime.unix_time_s()

@@ -68,7 +68,6 @@ class JoinChecker:
         self._store = store
         self._authority = authority
         self._gossip = gossip
-        self._codec = PacketCodec(keyring=gossip.keyring, label=config.gossip_lan.label)
         self._config = config
         self._unix_time_s = unix_time_s
         self._checks = trio.CapacityLimiter(CHECKS_MAX)
@@ -90,7 +89,8 @@ class JoinChecker:
             for _ in range(DATAGRAMS):
                 await sock.sendto(call.token_id.encode(), (call.address, ports.serf_lan))
         own = self._gossip.local_member()
-        ping = self._codec.seal(encode(Ping(0, own.name)), checksum=False)
+        codec = PacketCodec(keyring=self._gossip.keyring, label=self._config.gossip_lan.label)
+        ping = codec.seal(encode(Ping(0, own.name)), checksum=False)
         settings = shared_settings(self._config) if call.role == "server" else host_settings(self._config)
         return JoinCheck(self._unix_time_s(), closed, (own.address, own.port), ping, settings)
 

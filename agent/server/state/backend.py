@@ -24,6 +24,7 @@ from agent.cluster.state.overload import OverloadProtection
 from agent.cluster.state.request_limits import RequestLimits
 from agent.cluster.state.server_only import is_from_server
 from agent.cluster.state.usage_reports import UsageCollector
+from agent.common.config.interfaces import place_of_peer
 from agent.common.rpc.caller import UNKNOWN, Caller
 from agent.common.rpc.calls import (
     CALLS,
@@ -39,20 +40,24 @@ from agent.common.rpc.calls import (
     EdgesPollCall,
     ElsewhereCall,
     EventCall,
+    JoinCall,
     KeyringCall,
     LeaderCall,
     LinkCall,
     LinkRelayCall,
     LoginStateCall,
+    MeetCall,
     Part,
     PlacesCall,
     Principal,
     PrivateKeyCall,
     ReadCall,
+    RejoinCall,
     ReportPairsCall,
     SignLeafCall,
     StatusCall,
     StatusResponse,
+    TrustCall,
     UsageGatherCall,
     UsageReportCall,
     WantImportsCall,
@@ -105,6 +110,8 @@ _LOCAL_ONLY = (
     SignLeafCall,
     ConfigureCaCall,
     ConfirmCall,
+    JoinCall,
+    RejoinCall,
     LinkCall,
     LinkRelayCall,
     LoginStateCall,
@@ -170,6 +177,8 @@ class ServerBackend(RpcBackend):
         """Callback that is true if agents must present a certificate."""
         self.acl_mode_in_effect: Callable[[AclMode], AclMode] = lambda stored: stored
         """Callback that keeps a new cluster from reporting ACLs as off before its leader has stored the mode."""
+        self.is_in_wan_pool: Callable[[str], bool] = lambda _: False
+        """Callback that is true if an IP address may introduce a datacenter without proving a gossip key."""
         self._handlers: dict[type[Call[object]], _Handler] = {}
         edges = EdgeCollector()
         leader.leadership.subscribe(edges.abandon)
@@ -411,13 +420,18 @@ class ServerBackend(RpcBackend):
         """
         self._metrics.count("consul.rpc.request")
         call = CALLS.decode(body)
-        require_role(call, caller, datacenter=self._datacenter, is_closed=self.is_closed())
+        introduces = isinstance(call, MeetCall) and not call.forwarded and self.is_in_wan_pool(caller.host)
+        require_role(call, caller, datacenter=self._datacenter, is_closed=self.is_closed() and not introduces)
         if isinstance(call, ElsewhereCall):
             self._remote.require_recent_agents(call, caller.datacenter)
         if not is_from_server(call, caller, self._datacenter):
             self._guard.require_relayed(call, self._datacenter)
         if caller.role != "server" or caller.datacenter != self._datacenter:  # local servers name the caller
             call = call.said_by(replace(call.asker, agent=caller.node or ANY_NODE))
+            if isinstance(call, JoinCall):
+                call = replace(call, source=caller.host, place=place_of_peer(caller.host))
+            elif isinstance(call, TrustCall):
+                call = replace(call, is_anonymous=not caller.datacenter)
         return await self._handle_call(call)
 
     async def _handle_call(self, call: Call[object]) -> bytes:

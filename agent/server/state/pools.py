@@ -88,7 +88,9 @@ class Pools:
         """
         if call.here_only:
             return (await self._change_pool(self._lan, call),)
-        reports = [] if self._wan is None else [await self._change_pool(self._wan, call)]
+        reports = []
+        if self._wan is not None and (self._wan.keyring or not self._lan.keyring):  # a generated key is not the WAN's
+            reports.append(await self._change_pool(self._wan, call))
         here_only = replace(call, here_only=True)
         found: dict[str, tuple[KeyringReport, ...]] = {}
 

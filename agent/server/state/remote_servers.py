@@ -22,6 +22,9 @@ _LOG = logging.getLogger("mesh.replication")
 
 SEARCH_S = 5.0  # time to find a responsive server; one attempt can use all of it, since a dead host sends no reset
 
+INTRODUCTION_S = 2.0  # how long a call waits for the leaders of two datacenters to exchange their CAs
+INTRODUCTION_POLL_S = 0.05
+
 
 class RemoteServers:
     """The server lists of all remote datacenters."""
@@ -106,6 +109,9 @@ class RemoteServers:
         servers = self._lists.get(call.datacenter)
         if servers is None:
             raise UnknownDatacenter("No path to datacenter")
+        with trio.move_on_after(INTRODUCTION_S):
+            while not self.trusts(call.datacenter):  # noqa: ASYNC110 - bounded, and only for a new datacenter
+                await trio.sleep(INTRODUCTION_POLL_S)
         if not self.trusts(call.datacenter):
             raise DatacenterAway(
                 f"datacenter {call.datacenter} and this one do not trust each other's certificates yet; see `mesh "

@@ -36,7 +36,7 @@ from agent.server.ca.agent_authority import trust_of
 from agent.system.runtime import Runtime
 from mesh.ca import agents
 from mesh.errors import InvalidIdentity, MeshError, OutcomeUnknown, Refused, Unreachable
-from mesh.model.agent_tls import AgentTrust
+from mesh.model.agent_tls import AgentTrust, Stage
 from mesh.model.command import KvSet
 from mesh.model.query import GetKv, ReadOptions
 from tests.support.agents import clusters
@@ -110,6 +110,7 @@ async def test_after_400_days_an_agent_renews_its_certificate_unless_it_was_revo
         lost, client = await cluster.start_client("lost", folder), await cluster.start_client("c1")
         await until(lambda: are_certified(server, client) and load_identity(folder).chain_pem)
         await require(client)
+        await until(lambda: all(one.cluster.port.trust.stage == Stage.CLOSED for one in (server, client, lost)))
         await lost.kill()
         await client.backend.ask(AgentTlsCall(RevokeAgent(node="lost")))
         await until(lambda: load_identity(tmp_path / "raft").trust.revoked)
@@ -329,8 +330,8 @@ async def test_gossip_tags_cannot_make_a_client_or_an_outsider_a_server(caplog, 
         server = await cluster.start_server("s1")
         await until(lambda: are_certified(server))
         await require(server)
-        await until(lambda: server.cluster.port.is_closed)
-        liar = await cluster.start_server("liar", expect=0)
+        await until(lambda: server.cluster.port.trust.stage == Stage.CLOSED)
+        liar = await cluster.start_server("liar", expect=0, gossip_key=server.cluster.gossip_keys()[0])
         if has_certificate:
             liar.cluster.port.change(shown=certificate(server, node="liar"))
         await until(lambda: "liar advertises itself as a server but could not be verified" in caplog.text)
@@ -383,7 +384,7 @@ async def test_agents_that_were_off_for_months_come_back_unless_they_were_revoke
         server = await cluster.start_server("s1", folders["s1"])
         client = await cluster.start_client("c1", folders["c1"])
         gone = await cluster.start_client("gone", folders["gone"])
-        await until(lambda: are_certified(server, client, gone))
+        await until(lambda: all(one.cluster.port.trust.stage == Stage.CLOSED for one in (server, client, gone)))
         await server.backend.ask(AgentTlsCall(RequireTls(required=True, force=True)))
         files = folders["s1"] / "raft" / FILE, folders["c1"] / FILE, folders["gone"] / FILE
         await until(lambda: all(file.exists() and b'"required":true' in file.read_bytes() for file in files))

@@ -20,7 +20,17 @@ from agent.common.telemetry import Metrics
 from agent.system.backoff import Backoff
 from agent.system.net.addresses import join_address
 from agent.system.retry_queue import RetryQueue
-from mesh.errors import Code, LimitExceeded, MeshError, NoLeader, NotLeader, OutcomeUnknown, Throttled, Unreachable
+from mesh.errors import (
+    Code,
+    LimitExceeded,
+    MeshError,
+    NoLeader,
+    NotLeader,
+    OutcomeUnknown,
+    Refused,
+    Throttled,
+    Unreachable,
+)
 from mesh.model.command import Command, CommandResult
 from mesh.model.query import IndexedResult, QueryResultT, ReadOptions, ReadQuery
 
@@ -168,6 +178,10 @@ class ClientBackend(RemoteBackend):
             except (Unreachable, Throttled) as failed:
                 self._report(server, failed)
                 error = failed
+            except Refused as refused:
+                if refused.code != Code.NEEDS_CERTIFICATE:  # a new agent obtains that within moments
+                    raise
+                error = refused
             except (NoLeader, NotLeader) as leaderless:
                 # An election ends within the hold time and moves no client. After that, the server may be cut off or
                 # not in Raft, or it has restarted and another can still serve stale reads.

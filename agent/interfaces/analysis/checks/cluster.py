@@ -18,6 +18,7 @@ from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind, Level
 from mesh.findings.objects import ObjectRef, node_ref, node_refs, service_ref, service_refs
 from mesh.model import check
+from mesh.model.agent_tls import AgentRole
 from mesh.model.duration import format_duration
 from mesh.model.host_workloads import CRASH_CHECK_NAME
 from mesh.names import fold
@@ -146,6 +147,15 @@ class Certified(msgspec.Struct, rename="pascal", frozen=True):
     speaks: str
 
 
+class WaitingHost(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    """A host that waits for an approval."""
+
+    node: str
+    role: AgentRole
+    key: str
+    address: str
+
+
 class AgentsTls(msgspec.Struct, rename="pascal", frozen=True):
     """The response of /v1/operator/tls."""
 
@@ -158,6 +168,9 @@ class AgentsTls(msgspec.Struct, rename="pascal", frozen=True):
     signed_by_old_ca: tuple[str, ...] = msgspec.field(name="SignedByOldCA", default=())
     knows_gossip_key: tuple[str, ...] = ()
     revocation_gaps: tuple[str, ...] = ()
+    has_generated_key: bool = msgspec.field(name="GeneratedGossipKey", default=False)
+    waiting: tuple[WaitingHost, ...] = ()
+    members_to_upgrade: tuple[str, ...] = ()
 
 
 class Mode(msgspec.Struct, rename="pascal", frozen=True):
@@ -443,11 +456,15 @@ def _wrong_clock(member: Member) -> str:
 def check_agents_tls(tls: AgentsTls) -> Iterator[Finding]:
     """Check that agents need a certificate to join and that gossip is encrypted."""
     waiting = [one.node for one in tls.members if one.status == "alive" and one.speaks != "certified"]
-    if tls.required and tls.gossip_encrypted and not tls.guards_servers:
+    if tls.required and tls.gossip_encrypted and not (tls.guards_servers or tls.has_generated_key):
         text = "certificates are required, but the gossip key is enough to add a server, which receives every secret"
         yield Finding.of(kinds.SERVERS_UNGUARDED, text, "mesh secure")
     elif tls.required:
         yield Finding.of(kinds.AGENT_TLS_OK, "certificates are required")
+    elif names := tls.members_to_upgrade:
+        text = f"any host can join or query the servers until these members are upgraded: {list_names(names)}"
+        fix = f"upgrade them, or remove those that are gone for good: mesh force-leave -prune {names[0]}"
+        yield Finding.of(kinds.AGENT_TLS_OPTIONAL, text, fix, *node_refs(names))
     elif waiting:
         text = (
             f"any host can join or query the servers, and these agents have no certificate yet: {list_names(waiting)}"

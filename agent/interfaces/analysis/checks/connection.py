@@ -88,6 +88,11 @@ def check_connection(
         if not leader:
             yield Finding.of(kinds.NO_LEADER, "no leader is known", f"fix this host's {local[-1].name} first")
         return
+    if not leader and (step := join.get("next_step")):
+        kind = kinds.JOIN_NEEDS_APPROVAL if join["cause"] == Cause.NEEDS_APPROVAL else kinds.OTHER_CLUSTER
+        yield Finding.of(kind, join["last_error"], step)
+        yield Finding.of(kinds.NO_LEADER, "no leader is known", "make this agent join its cluster")
+        return
     yield from _check_identities(own, members)
     servers = [one for one in members if one.tags.get("role") == SERVER_ROLE]
     error = join.get("last_error", "")

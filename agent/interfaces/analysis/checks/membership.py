@@ -9,6 +9,7 @@ import msgspec
 from agent.interfaces.analysis.checks.cluster import AgentsTls, list_names
 from agent.interfaces.analysis.checks.finding import Finding
 from mesh.acl.owners import grant_command
+from mesh.ca.admission import approval_command
 from mesh.findings import kinds
 from mesh.findings.objects import node_refs, service_ref
 from mesh.model.agent_tls import CONTROLLER_NODES
@@ -57,6 +58,14 @@ def check_join_tokens(tokens: Sequence[JoinToken], now: datetime) -> Iterator[Fi
         yield Finding.of(
             kinds.JOIN_TOKEN_IDLE, text, f"mesh join-token revoke {token.token_id}", qualifier=token.token_id
         )
+
+
+def check_waiting_hosts(tls: AgentsTls) -> Iterator[Finding]:
+    """Report the hosts that need an approval to join."""
+    for host in tls.waiting:
+        text = f"{host.node} at {host.address} asks to join as a {host.role}; approve it only if its log has this key"
+        fix = approval_command(host.node, host.role, host.key)
+        yield Finding.of(kinds.HOST_WAITING, text, fix, qualifier=f"{host.node} {host.key}")
 
 
 def check_compromised(tls: AgentsTls) -> Iterator[Finding]:

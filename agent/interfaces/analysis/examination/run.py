@@ -285,6 +285,7 @@ def _check_access(queries: AgentQueries, own: cluster.AgentSelf | None) -> Itera
     yield from queries.evaluate("access", "/v1/operator/tls", cluster.AgentsTls, cluster.check_agents_tls)
     if tls := queries.cached("/v1/operator/tls", cluster.AgentsTls):
         yield from cluster.check_revoked(tls)
+        yield from membership.check_waiting_hosts(tls)
         yield from membership.check_compromised(tls)
         yield from membership.check_revocation_gaps(tls.revocation_gaps)
         tokens = queries.optional("/v1/operator/join-tokens", tuple[membership.JoinToken, ...])

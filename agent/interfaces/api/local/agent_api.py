@@ -187,6 +187,7 @@ class AgentApi(Endpoints):
         remove_datacenter: Callable[[str, str], Awaitable[bool]] | None = None,
         remove_node: Callable[[str, RemoveNodeCall], Awaitable[bool]] | None = None,
         all_members: Callable[[str], Awaitable[tuple[Member, ...]]] | None = None,
+        join_lan: Callable[[str], Awaitable[None]] | None = None,
     ) -> None:
         """Create the endpoints.
 
@@ -196,6 +197,7 @@ class AgentApi(Endpoints):
         that returns traced requests, which become the exemplars of the latency metrics. `xds_ports` returns the
         plaintext and TLS ports on which the xDS server listens. `remove_datacenter` takes an ACL token and a name,
         and `remove_node` an ACL token and a call to the leader. `all_members` also returns those that do not gossip.
+        `join_lan` joins through an address, and can also move the agent to another cluster.
         """
         self._config = config
         self._runtime = runtime
@@ -208,6 +210,7 @@ class AgentApi(Endpoints):
         self._remove_datacenter = remove_datacenter
         self._remove_node = remove_node
         self._all_members = all_members
+        self._join_lan = join_lan
         self._metrics = metrics
         self._server_statistics = server_statistics
         self._request_leave = request_leave
@@ -369,7 +372,11 @@ class AgentApi(Endpoints):
         gossip = self._pool(request)
         if gossip is None:
             raise Refused("Must be a server to join WAN cluster")
-        await gossip.join([request.capture("address", "Missing address to join")])
+        address = request.capture("address", "Missing address to join")
+        if gossip is self._wan or self._join_lan is None:
+            await gossip.join([address])
+        else:
+            await self._join_lan(address)
         return empty_response()
 
     @route(

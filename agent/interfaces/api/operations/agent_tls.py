@@ -1,5 +1,6 @@
 """/v1/operator/tls and /v1/operator/join-tokens: TLS between agents, and join tokens for new hosts."""
 
+import re
 from collections.abc import Awaitable, Callable
 from typing import Annotated, Literal, NotRequired, TypedDict, cast
 
@@ -10,6 +11,7 @@ from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import (
     AgentTlsAction,
     AgentTlsReport,
+    ApproveHost,
     CreateJoinToken,
     JoinTokenInfo,
     RenewServicesRoot,
@@ -26,6 +28,7 @@ from agent.interfaces.api.query_descriptions import FLAG
 from mesh.acl.owners import checked_names
 from mesh.errors import InvalidRequest
 from mesh.model.agent_tls import AgentRole
+from mesh.names import is_node_name
 
 Operate = Callable[[str, AgentTlsAction], Awaitable[AgentTlsReport]]
 
@@ -36,6 +39,7 @@ USES_MAX = 100_000
 TlsState = Literal["plaintext", "tls", "mtls"]
 _TLS_STATES: dict[str, TlsState] = {"plain": "plaintext", "encrypted": "tls", "certified": "mtls"}
 _TLS_FIELDS = ("Required", "ServersByToken", "ClientsByToken", "HostTokens", "Force")
+_APPROVAL_FIELDS = ("Node", "Role", "Key")
 _TOKEN_FIELDS = ("Role", "TTL", "Uses", "Node", "Replace", "Services", "Internal")
 
 
@@ -50,6 +54,15 @@ class TlsMember(TypedDict):
     Speaks: Annotated[Literal["plain", "encrypted", "certified"], "The older form of `TLS`"]
 
 
+class WaitingHostRow(TypedDict):
+    """A host that has asked to join, and needs an approval."""
+
+    Node: str
+    Role: Annotated[AgentRole, "The role that the agent asks for"]
+    Key: Annotated[str, "The fingerprint of the agent's public key"]
+    Address: Annotated[str, "The IP address that the request came from"]
+
+
 class TlsStatus(TypedDict):
     """The status of TLS between agents."""
 
@@ -60,6 +73,10 @@ class TlsStatus(TypedDict):
     ClientsByToken: Annotated[bool, "True if the gossip key is not enough to get a client certificate"]
     HostTokens: Annotated[bool, "True if each agent obtains an ACL token for root on its host"]
     GossipEncrypted: Annotated[bool, "True if gossip is encrypted"]
+    GeneratedGossipKey: Annotated[bool, "True if the cluster has generated its gossip key, which admits no server"]
+    AdmitsByAddress: Annotated[bool, "True unless an operator has required join tokens or the gossip key"]
+    Waiting: Annotated[list[WaitingHostRow], "The hosts that wait for an approval"]
+    MembersToUpgrade: Annotated[list[str], "The members that keep the cluster open until they are upgraded or removed"]
     Open: Annotated[str, "A warning if agents can join without a certificate, otherwise empty"]
     Members: Annotated[list[TlsMember], "The agents and their TLS state"]
     Revoked: Annotated[list[str], "The nodes whose certificates are revoked"]
@@ -162,6 +179,22 @@ class AgentTlsApi(Endpoints):
         return json_response(_status(await self._operate(request.token, action)))
 
     @route(
+        "PUT /v1/operator/tls/approve",
+        "Admit a host that waits to join; needs `acl:write` for a server, or if the gossip key is your own",
+        by_servers("operator", "write"),
+        precheck=Precheck.unnamed("operator"),
+        body=_APPROVAL_FIELDS,
+        answer=TlsStatus,
+    )
+    async def _approve(self, request: ApiRequest) -> ApiResponse:
+        fields = Fields(request.json(), _APPROVAL_FIELDS)
+        role = cast(AgentRole, fields.choice("Role", ("client", "server")) or "client")
+        node, pin = fields.text("Node"), fields.text("Key")
+        if not is_node_name(node) or not re.fullmatch(r"[\w-]{22}", pin, re.ASCII):
+            raise InvalidRequest("Node must be a node name and Key its key's fingerprint, as `mesh check` shows them")
+        return json_response(_status(await self._operate(request.token, ApproveHost(node=node, role=role, pin=pin))))
+
+    @route(
         "GET /v1/operator/join-tokens", "List join tokens", by_servers("operator", "read"), answer=list[JoinTokenRow]
     )
     async def _tokens(self, request: ApiRequest) -> ApiResponse:
@@ -250,6 +283,12 @@ def _status(report: AgentTlsReport) -> TlsStatus:
         "ClientsByToken": report.clients_by_token,
         "HostTokens": report.host_tokens,
         "GossipEncrypted": report.gossip_encrypted,
+        "GeneratedGossipKey": report.has_generated_key,
+        "AdmitsByAddress": report.admits_by_address,
+        "Waiting": [
+            {"Node": host.node, "Role": host.role, "Key": host.pin, "Address": host.address} for host in report.waiting
+        ],
+        "MembersToUpgrade": list(report.members_to_upgrade),
         "Open": unprotected_warning(report),
         "Members": [
             {
