@@ -97,6 +97,7 @@ nav:
           - how-to/server-outages.md
           - how-to/notifications.md
           - how-to/add-or-remove-host.md
+          - how-to/admission.md
           - how-to/backup-and-restore.md
           - how-to/upgrade.md
           - how-to/sizing.md

@@ -95,7 +95,7 @@ def every_call():
 
 
 def test_every_rpc_call_is_denied_except_those_for_the_servers_and_their_public_roots(net, stranger):
-    address, results, waiting = (net.hosts[0].address, RPC_PORT), {}, set()
+    address, results, errors, waiting = (net.hosts[0].address, RPC_PORT), {}, [], set()
 
     async def call_all():
         port = port_tls()
@@ -103,8 +103,7 @@ def test_every_rpc_call_is_denied_except_those_for_the_servers_and_their_public_
             try:
                 results[type(call)] = await call_once(call, address, port, random.Random(1), timeout_s=DEADLINE_S)
             except MeshError as error:
-                assert not isinstance(error, Unreachable), call
-                assert not any(name in str(error) for name in NAMES), error
+                errors.append(error)
                 waiting.update([call.role] if error.code == Code.NEEDS_APPROVAL else [])
         for dialled in (None, port.dial(address)):
             with pytest.raises(Unreachable, match="only over TLS with a certificate"):
@@ -115,7 +114,8 @@ def test_every_rpc_call_is_denied_except_those_for_the_servers_and_their_public_
     assert waiting == {"client", "server"}
     assert results.keys() == {calls.TrustCall, calls.LinkCall}
     assert [server.address for server in results[calls.LinkCall].servers] == [address[0]]
-    assert not any(name in repr(results) for name in NAMES)
+    assert not any(isinstance(error, Unreachable) for error in errors)
+    assert not any(name in repr((results, errors)) for name in NAMES)
 
 
 def test_a_subscription_stream_is_closed_without_data(net, stranger):
