@@ -58,6 +58,9 @@ class SharedGossip:
     def set_tags(self, tags: Mapping[str, str]) -> None:
         """Drop the tags, since no other member knows this agent."""
 
+    def allow_plaintext(self, *, incoming: bool, outgoing: bool) -> None:
+        """Do nothing, since the fleet has its own key."""
+
 
 class _Port(PortTls):
     def _context(self, protocol: int, roots_pem: Sequence[str]) -> ssl.SSLContext:

@@ -109,7 +109,7 @@ def test_a_host_that_was_off_while_the_cluster_closed_returns(net):
     assert [tls_status(server)[name] for name in ("Required", "GossipEncrypted")] == [False, False]
     client.mesh("mesh leave")
     client.running.wait()
-    wait_until(lambda: b"c1" not in server.get("/v1/catalog/nodes"))
+    wait_until(lambda: b'"c1"' not in server.get("/v1/catalog/nodes"))
     server.stop()
     server.flags = server.flags[:-1]
     server.start()

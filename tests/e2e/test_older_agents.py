@@ -15,6 +15,7 @@ pytestmark = [pytest.mark.extended, needs_history]
 TOO_OLD, ACCEPTED = RELEASES[-2:]
 SERVER = "-server", "-bootstrap"
 LINKED = "-hcl=use_gossip = false"
+OPEN = "-hcl=open_admission = true"  # as an upgraded cluster is while it has older members
 ALIVE = 1
 
 
@@ -67,7 +68,7 @@ def replicate(primary, secondary, name):
 
 @pytest.mark.parametrize("is_linked", [False, True], ids=["gossip", "linked"])
 def test_a_client_that_is_too_old_is_rejected_by_name_until_it_has_the_previous_release(start, is_linked):
-    server = start("s1", *SERVER)
+    server = start("s1", *SERVER, OPEN)
     server.wait_ready()
     old = start("old", f"-retry-join={server.address}", *([LINKED] if is_linked else []), release=TOO_OLD)
     wait_for_reason("old runs Mesh ", server, old)
@@ -78,7 +79,7 @@ def test_a_client_that_is_too_old_is_rejected_by_name_until_it_has_the_previous_
 
 
 def test_a_join_in_either_direction_fails_with_the_reason(start):
-    server, old = start("s1", *SERVER), start("old", release=TOO_OLD)
+    server, old = start("s1", *SERVER, OPEN), start("old", release=TOO_OLD)
     for agent, other in ((old, server), (server, old)):
         status, body = agent.request("PUT", f"/v1/agent/join/{other.gossip_address}")
         assert status != 200
@@ -87,7 +88,7 @@ def test_a_join_in_either_direction_fails_with_the_reason(start):
 
 
 def test_an_old_client_that_joins_through_the_previous_release_gets_nothing_and_locks_nobody_out(start):
-    server = start("s1", *SERVER)
+    server = start("s1", *SERVER, OPEN)
     client = start("c1", f"-retry-join={server.gossip_address}", release=ACCEPTED)
     old = start("old", f"-retry-join={client.gossip_address}", release=ACCEPTED)
     wait_until(lambda: json.loads(old.get("/v1/agent/self"))["Stats"]["certificate"], why=old.log.read_text)
@@ -113,7 +114,7 @@ def test_an_old_client_that_joins_through_the_previous_release_gets_nothing_and_
 
 
 def test_a_secondary_that_is_too_old_is_rejected_until_it_has_the_previous_release(start):
-    primary = start("s1", *SERVER)
+    primary = start("s1", *SERVER, OPEN)
     primary.wait_ready()
     secondary = start_secondary(start, primary, TOO_OLD)
     wait_for_reason("s2.dc2 runs Mesh ", primary, secondary)
@@ -123,7 +124,7 @@ def test_a_secondary_that_is_too_old_is_rejected_until_it_has_the_previous_relea
 
 
 def test_a_secondary_gets_no_entries_while_one_of_its_agents_is_too_old(start):
-    primary = start("s1", *SERVER)
+    primary = start("s1", *SERVER, OPEN)
     primary.wait_ready()
     secondary = start_secondary(start, primary, ACCEPTED)
     replicate(primary, secondary, "before")

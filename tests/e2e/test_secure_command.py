@@ -84,7 +84,7 @@ def test_a_cluster_that_enforces_acls_but_has_no_token_yet_is_secured(start: Sta
 
 
 def test_a_half_finished_run_is_completed_and_an_operators_root_is_kept(start: Start):
-    server = start("s1", "-dev")
+    server = start("s1", "-dev", settings={"open_admission": True})  # without a gossip key
     server.put("/v1/operator/tls", {"Required": True, "ServersByToken": True})
     own_key = {"PrivateKey": agents.key_pem(agents.new_key())}
     server.put("/v1/connect/ca/configuration", {"Provider": "consul", "Config": own_key})
@@ -104,7 +104,7 @@ def test_nothing_changes_while_an_agent_would_miss_the_new_gossip_key(start: Sta
     for command in (("secure",), ("tls", "renew-secrets")):
         assert "Nothing was changed" in run_mesh(server, *command, status=1).stderr
     assert (root_id(server), read(server, "/v1/acl/mode")["Mode"]) == (root, "off")
-    assert not read(server, "/v1/operator/tls")["Required"]
+    assert read(server, "/v1/operator/tls")["AdmitsByAddress"]
 
 
 def test_a_host_with_only_a_join_token_rejoins_after_a_restart(start: Start):

@@ -273,7 +273,7 @@ def test_a_gateway_stands_only_for_services_that_its_token_may_write(tmp_path):
 @run_on(WORKERS)
 def test_a_sidecar_of_the_previous_release_calls_through_a_terminating_gateway(mesh, tmp_path):
     release = RELEASES[-1]
-    flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
+    flags = (f"-retry-join={mesh.agent.gossip_address}", f"-encrypt={mesh.agent.gossip_key()}", "-proxy-workers=1")
     old = AgentProcess(f"old-{release}", tmp_path, *flags, checkout=checkout(release))
     with ExternalServer(name=release) as server:
         external(mesh, "legacy", server)

@@ -60,7 +60,7 @@ def new_resources(pem_pair):
 
 def test_a_previous_sidecar_serves_a_gateway_and_is_not_affected_by_its_resources(tmp_path):
     with gateway_mesh(tmp_path) as mesh:
-        flags = (f"-retry-join={mesh.agent.gossip_address}", "-proxy-workers=1")
+        flags = (f"-retry-join={mesh.agent.gossip_address}", f"-encrypt={mesh.agent.gossip_key()}", "-proxy-workers=1")
         agent = AgentProcess("old", tmp_path, *flags, checkout=checkout(RELEASES[-1]))
         old, certificate = GatewayMesh(agent), CA.issue("shop.test")
         agent.start()

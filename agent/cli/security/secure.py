@@ -31,6 +31,7 @@ class _Renewal(NamedTuple):
     has_generated_root: bool
     gossip_keys: tuple[str, ...]
     keyring_params: Params | None = None
+    keeps_key: bool = False
 
     def __repr__(self) -> str:  # without the keys
         return f"_Renewal(has_generated_root={self.has_generated_root})"
@@ -72,12 +73,15 @@ def _get(api: Api, path: str) -> dict[str, Json]:
     return row_of(api.attempt("GET", path).json())
 
 
-def _plan_renewal(api: Api, tls: dict[str, Json], *, otherwise: str, self_signed: bool = False) -> _Renewal:
+def _plan_renewal(
+    api: Api, tls: dict[str, Json], *, otherwise: str, self_signed: bool = False, keeps_generated_key: bool = False
+) -> _Renewal:
     """Check that the service CA's root and the gossip keys can be replaced, and return which ones to replace.
 
     `tls` is the response of /v1/operator/tls. Raise CallFailed if a step of the renewal would fail, or if agents are
     down and would miss the new gossip key. `otherwise` is the flag that this error suggests, such as "-force". Pass ""
     to skip the check for agents that are down. With `self_signed`, an intermediate certificate is replaced too.
+    A generated gossip key has only been sent over mTLS, so hardening keeps it.
     """
     from mesh.ca.rotation import ROOTS_MAX
 
@@ -87,6 +91,8 @@ def _plan_renewal(api: Api, tls: dict[str, Json], *, otherwise: str, self_signed
         has_generated_root = False
     if has_generated_root and len(roots) >= ROOTS_MAX:
         raise CallFailed(f"the CA already has {ROOTS_MAX} roots, which is the limit. Run `mesh connect ca retire`.")
+    if keeps_generated_key and tls.get("GeneratedGossipKey"):
+        return _Renewal(has_generated_root, (), keeps_key=True)
     if not tls["GossipEncrypted"]:
         return _Renewal(has_generated_root, ())
     revoked = tls["Revoked"] if isinstance(tls["Revoked"], list) else []
@@ -114,6 +120,8 @@ def _renew(api: Api, renewal: _Renewal, *, self_signed: bool = False) -> None:
         _print_progress("    If the old root's key has leaked, run `mesh connect ca retire` next.")
     else:
         _print_progress("==> The root of services' certificates is your own and was kept; see `mesh connect ca`.")
+    if renewal.keeps_key:
+        return
     if not renewal.gossip_keys:
         _print_progress("==> Gossip is not encrypted: set `encrypt` on all agents (`mesh keygen` makes a key).")
         return
@@ -150,7 +158,7 @@ def secure(*, keep_secrets: bool, enforce: bool = False, **_: object) -> None:
         _require_certified(tls)
         # ServersByToken is set after the renewal, so it shows that an earlier run got that far.
         renews = not keep_secrets and not (tls["Required"] and tls["ServersByToken"] and mode != "off")
-        renewal = _plan_renewal(api, tls, otherwise="-keep-secrets") if renews else None
+        renewal = _plan_renewal(api, tls, otherwise="-keep-secrets", keeps_generated_key=True) if renews else None
         if mode == "off":
             api.attempt("PUT", ACL_MODE, body={"Mode": "warn"})
             progress = "ACLs are in warn mode and NOT enforced. Nothing else was changed."

@@ -741,7 +741,9 @@ class AgentAuthority:
             servers_by_token=state.servers_by_token,
             clients_by_token=state.clients_by_token,
             host_tokens=state.host_tokens,
-            gossip_encrypted=bool(self._keys()),
+            gossip_encrypted=state.admission.stage == Stage.CLOSED
+            if state.admission.gossip_key
+            else bool(self._keys()),
             members=(*members, *map(self._remote_member, self._others())),
             tokens=tuple(_without_secret(token) for token in unexpired if token.uses_left),
             revoked={node: at_s for node, at_s in state.revoked.items() if not self._has_rejoined(node, at_s)},

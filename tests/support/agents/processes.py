@@ -245,6 +245,12 @@ class AgentProcess:
         """The LAN members that this agent knows; empty if it does not respond."""
         return json.loads(self.get("/v1/agent/members") or b"[]")
 
+    def gossip_key(self) -> str:
+        """Wait until the cluster has closed, and return its key. A new agent of the previous release needs that."""
+        wait_until(lambda: json.loads(self.get("/v1/operator/tls") or b"{}").get("GossipEncrypted"))
+        pools = json.loads(wait_until(lambda: self.get("/v1/operator/keyring?local-only=true")))
+        return next(iter(pools[0]["PrimaryKeys"]))
+
     def wait_ready(self) -> None:
         """Until a write through this agent succeeds."""
 
