@@ -45,7 +45,9 @@ def main(arguments: Sequence[str] = ()) -> int:
         sources = {"plain": plain_sources(folder / "sources"), "tls": ROOT}
         with (
             cluster_of(folder / "tls", "-log-level=warn", clients=0, checkout=sources["tls"]) as encrypted,
-            cluster_of(folder / "plain", "-log-level=warn", "-hcl=open_admission = true", clients=0, checkout=sources["plain"]) as plain,
+            cluster_of(
+                folder / "plain", "-log-level=warn", "-hcl=open_admission = true", clients=0, checkout=sources["plain"]
+            ) as plain,
         ):
             rates: dict[tuple[str, str], list[float]] = {}
             for number in range(options.rounds + 1):

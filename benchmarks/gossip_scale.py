@@ -83,7 +83,7 @@ def measure_agents(members: int) -> dict[str, str]:
     with ExitStack() as stack:
         folder = Path(stack.enter_context(tempfile.TemporaryDirectory()))
         crowd = stack.enter_context(Crowd(members).running())
-        client, server = _Client("client", folder), InstalledAgent("server", folder)
+        client, server = _Client("client", folder), InstalledAgent("server", folder, "-hcl=open_admission = true")
         for agent in (client, server):
             agent.start()
             stack.callback(agent.kill_workers)

@@ -7,10 +7,12 @@ precedes all migrations, so the earlier version can be started again.
 from collections.abc import Iterable, Iterator
 from pathlib import Path
 
+from msgspec.structs import replace
+
 from agent.common.config import AgentConfig
 from agent.upgrade.change import RELEASE, Change, format_changes, format_names, in_order
 from agent.upgrade.listing import has_begun, list_changes
-from agent.upgrade.members import Members, request_members
+from agent.upgrade.members import Members, is_open, request_members
 from agent.upgrade.outcome import FINAL, Outcome, record_outcome
 from agent.upgrade.stored_state import state_in_folder
 from mesh.agent_levels import PREVIOUS
@@ -34,7 +36,7 @@ async def check_before_start(config: AgentConfig, outcome: Outcome | None) -> bo
         raise ConfigError(str(error)) from error
     if not store.cluster_id:
         return False
-    members = await request_members(config)
+    members = replace(await request_members(config), is_open=is_open(store, config))
     if not has_begun(store, members):
         changes = list_changes(store, members, config.datacenter)
         unchecked = _unchecked_members(store, members, config.node_name)
@@ -49,6 +51,7 @@ def check_joined_cluster(store: Store, lan: Iterable[Member], wan: Iterable[Memb
     members = Members(
         lan={member.name: member.tags for member in lan if member.status != "left"},
         wan={member.name: member.tags for member in wan if member.status != "left"},
+        is_open=is_open(store, config),
     )
     if not has_begun(store, members):
         _require_none(list_changes(store, members, config.datacenter), "This server has left. Use another server")

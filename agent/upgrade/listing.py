@@ -5,7 +5,6 @@ from typing import Final
 
 from agent.cluster.gossip.servers import CLIENT_ROLE
 from agent.upgrade import (
-    admission,
     balancing,
     consul_behaviour,
     defaults,
@@ -19,11 +18,12 @@ from agent.upgrade.change import Change, format_names, in_order
 from agent.upgrade.cluster import StoredCluster
 from agent.upgrade.members import Members, is_upgraded, older_members
 from mesh.agent_levels import PREVIOUS
+from mesh.model.check import SERF_HEALTH_ID
+from mesh.names import fold
 from mesh.state.migrations.defaults import STORED_DEFAULTS
 from mesh.state.store import Store
 
 _SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
-    admission.new_hosts,
     defaults.deleted_values,
     defaults.ambiguous_paths,
     defaults.workload_egress,
@@ -65,7 +65,7 @@ def list_changes(store: Store, members: Members, datacenter: str) -> list[Change
     cluster = StoredCluster(store, datacenter)
     of_state = (change for source in _SOURCES for change in source(cluster))
     of_members = (*older_members(members, datacenter), *_secondaries(cluster, members), *_server_only(cluster, members))
-    return in_order((*of_members, *of_state))
+    return in_order((*of_members, *_new_hosts(store, members), *of_state))
 
 
 def _server_only(cluster: StoredCluster, members: Members) -> Iterator[Change]:
@@ -77,6 +77,24 @@ def _server_only(cluster: StoredCluster, members: Members) -> Iterator[Change]:
             subject="backup jobs on clients",
             text="without ACLs, snapshots, restores and changes of the CA or the ACL mode need a server's own API",
             fix="run such jobs on a server of this datacenter, or turn on ACLs and give them a token with acl:write",
+        )
+
+
+def _new_hosts(store: Store, members: Members) -> Iterator[Change]:
+    """Yield an entry if other hosts have joined the servers, and nothing has been required of them."""
+    agents = sum((node, fold(SERF_HEALTH_ID)) in store.catalog.checks for node in store.catalog.nodes)
+    if members.is_open and (agents > 1 or len(members.wan) > 1):
+        yield Change(
+            kind="unknown",
+            subject="new hosts",
+            text=(
+                "once all members are upgraded, a new host needs the gossip key, a join token or an approval, and a "
+                "WAN pool without a key accepts only its members' addresses"
+            ),
+            fix=(
+                "if autoscaled hosts have no `encrypt`, give them a `join_token` before you upgrade the last member, "
+                "or set `open_admission` on the upgraded servers; list any NAT addresses in `serf_wan_allowed_cidrs`"
+            ),
         )
 
 

@@ -22,6 +22,7 @@ from mesh.gossip.members import STATUS_NUMBERS
 from mesh.gossip.messages import NodeState
 from mesh.gossip.serf_messages import decode_tags
 from mesh.gossip.stream import PushPull, StreamDecoder, encode_stream
+from mesh.state.store import Store
 
 _PEERS_MAX: Final = 8  # that a stopped server calls, concurrently
 _EXCHANGE_TIMEOUT_S: Final = 3.0
@@ -35,6 +36,7 @@ class Members(msgspec.Struct, frozen=True, kw_only=True):
 
     lan: TagsByName = {}
     wan: TagsByName = {}
+    is_open: bool = False  # they joined without a gossip key or a join token
 
     @property
     def has_upgraded_server(self) -> bool:
@@ -74,6 +76,12 @@ def older_members(members: Members, datacenter: str) -> Iterator[Change]:
 async def request_members(config: AgentConfig) -> Members:
     """Request the members from the peers of a stopped server's last run, without joining them."""
     return Members(lan=await _pool(config, "local"), wan=await _pool(config, "remote"))
+
+
+def is_open(store: Store, config: AgentConfig) -> bool:
+    """Return whether any host can join this server's cluster, and the upgrade would end that."""
+    has_key = KeyringFile(config.keyring_folder, "local", config.gossip_key).keys
+    return not (has_key or store.agent_tls.required or config.tls_internal_rpc.verify_incoming or config.open_admission)
 
 
 async def _pool(config: AgentConfig, pool: str) -> TagsByName:

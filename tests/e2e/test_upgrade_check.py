@@ -99,6 +99,7 @@ def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
             ("setting", "proxy-defaults global"),
             ("unknown", "AuthorizationPolicy default/no-admin"),
             ("unknown", "backup jobs on clients"),
+            ("unknown", "new hosts"),
         ]
 
         restart(server, ROOT)
@@ -130,12 +131,13 @@ def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
 
 
 def test_an_upgrade_that_changes_no_call_needs_no_step(cluster):
-    (server,) = cluster.servers
+    (server,), (client,) = cluster.servers, cluster.clients
     server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto"}})
-    server.put("/v1/acl/mode", {"Mode": "warn"})  # without ACLs, a client's backup job would stop working
     server.register("api", 8080, sidecar_port=21000)
+    client.put("/v1/agent/leave", None)  # with clients, the check reports how further ones will join
+    wait_until(lambda: len(json.loads(server.get("/v1/catalog/nodes"))) == 1)
     restart(server, ROOT)
-    cluster.wait_ready()
+    server.wait_ready()
     assert mesh(server, "upgrade", "check").stdout == "This host may be upgraded.\n"
 
 
