@@ -44,7 +44,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
 
     key_source: Literal["none", "generated", "operator"] = "generated"  # of the gossip key
     token_roles: tuple[AgentRole, ...] = ()  # the roles for which not even the operator's key is enough
-    needs_credentials: bool = False  # the operator requires a join token or the operator's key
+    is_restricted: bool = False  # the operator requires a join token or the operator's key
     certifies_clients: bool = False  # `auto_encrypt.allow_tls`, which is an exception to that
     is_open: bool = False
     is_first_hour: bool = False
@@ -61,10 +61,10 @@ def decide(candidate: Candidate, policy: Policy) -> Verdict:
     if policy.key_source == "operator":  # this key admits servers, so no address is enough to obtain it
         if candidate.proves_key:
             return Verdict.ADMITTED
-        if not is_client or policy.needs_credentials or policy.is_open:
+        if not is_client or policy.is_restricted or policy.is_open:
             return Verdict.NEEDS_KEY
         return Verdict.ADMITTED if candidate.is_approved else Verdict.NEEDS_APPROVAL
-    if policy.needs_credentials:
+    if policy.is_restricted:
         return Verdict.ADMITTED if is_client and policy.certifies_clients else Verdict.NEEDS_TOKEN
     if is_client:
         is_early = policy.is_first_hour and candidate.place == "private"
@@ -94,4 +94,5 @@ def place_of(host: str, own_addresses: Collection[str]) -> Place:
 
 def approval_command(node: str, role: AgentRole, pin: str) -> str:
     """Return the command that admits the host whose public key has the fingerprint `pin`."""
-    return f"mesh join-token approve{' -role=server' if role == 'server' else ''} -node={node} -key={pin}"
+    command = f"mesh join-token approve -node={node} -key={pin}"
+    return f"{command} -role=server" if role == "server" else command

@@ -3,18 +3,19 @@
 import json
 import re
 import shutil
+import signal
 
 import pytest
 
 from tests.e2e.plain_hosts import FOUNDER, NO_FIRST_HOUR, network, tls_status, wait_until_closed
-from tests.support.agents.processes import wait_until
+from tests.support.agents.processes import AgentProcess, Cluster, wait_until
 from tests.support.host.namespaces import needs_namespaces
 from tests.support.host.needs import needs_history
 from tests.tools.record_release import RELEASES, checkout
 
 pytestmark = needs_namespaces
 
-APPROVAL = re.compile(r"mesh join-token approve( -role=server)? -node=\S+ -key=[\w-]{22}")
+APPROVAL = re.compile(r"mesh join-token approve -node=\S+ -key=[\w-]{22}( -role=server)?")
 
 
 @pytest.fixture
@@ -161,3 +162,27 @@ def test_after_a_rebuild_another_machine_reports_it_and_a_join_moves_it(net):
     client.mesh(command)
     client.wait_ready()
     wait_until(lambda: b'"api"' in server.get("/v1/catalog/services"), why=client.log.read_text)
+
+
+def test_a_client_on_the_same_machine_follows_a_restarted_development_server(tmp_path):
+    server = AgentProcess("dev", tmp_path, "-dev")
+    client = AgentProcess("c1", tmp_path, f"-retry-join={server.address}", "-proxy-workers=1")
+    cluster = Cluster([server], [client])
+
+    def roots(agent):
+        return json.loads(agent.get("/v1/agent/connect/ca/roots") or b"{}").get("ActiveRootID")
+
+    try:
+        for agent in cluster.agents:
+            agent.start()
+        cluster.wait_ready()
+        client.register("api", 8080, sidecar_port=21000)
+        former = wait_until(lambda: roots(client))
+        wait_until_closed(server)
+        server.stop(signal.SIGINT)
+        server.start()
+        wait_until(lambda: b'"api"' in server.get("/v1/catalog/services"), why=client.log.read_text)
+        wait_until(lambda: roots(client) == roots(server) != former, why=client.log.read_text)
+        client.wait_for_proxies()
+    finally:
+        cluster.close()

@@ -25,6 +25,7 @@ INSPECTIONS = {
 # The examples of docs/how-to/add-or-remove-host.md run the third.
 repairs = {"apply", "acl host-tokens enable", "join"}
 repairs |= {"workloads catch-up", "workloads enable"}  # tests/packages/test_own_failures.py runs these
+repairs |= {"join-token approve"}  # tests/e2e/test_admission.py runs it as it is printed
 repairs |= {"workers"}  # tests/agent/host/workers/test_retention.py ends a retained worker with its replacement
 
 

@@ -402,7 +402,8 @@ class Synchronizer:
         """
         row = known.services.get(key)
         indexes = tuple(check.modify_index for check in known.checks.get(key, {}).values())
-        return self._state.service(key), self._state.checks_of(key), row.modify_index if row else 0, indexes
+        index = row.modify_index if row else -1  # a row that this agent has just written has the index 0
+        return self._state.service(key), self._state.checks_of(key), index, indexes
 
     def _record_catalog_tags(self, service: Service | None) -> None:
         if service is not None and service.enable_tag_override and self._catalog_services is not None:

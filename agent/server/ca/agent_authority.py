@@ -392,7 +392,7 @@ class AgentAuthority:
             key_source="generated" if admission.gossip_key else "operator" if self._keys() else "none",
             token_roles=tuple(role for role, needs_token in by_token.items() if needs_token),
             # Behind a load balancer, every caller seems to be in a private network.
-            needs_credentials=self._is_required() or bool(self._external_addresses()),
+            is_restricted=self._is_required() or bool(self._external_addresses()),
             certifies_clients=self._port.given.certifies_clients and not state.required,
             is_open=admission.stage == Stage.OPEN or bool(admission.kept_open_by),
             is_first_hour=self._runtime.unix_time_s() < admission.open_until_s,

@@ -19,7 +19,7 @@ from tests.support.agents.flaky_servers import member
 
 async def certified_server(cluster):
     server = await cluster.start_server("s1")
-    await until(lambda: server.cluster.port.shown.is_certified)
+    await until(lambda: server.cluster.port.is_closed)
     return server
 
 

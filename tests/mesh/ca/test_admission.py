@@ -31,11 +31,11 @@ TABLE = [
     (OWN_KEY, "client", (WAITS, WAITS, WAITS, YES, WAITS, YES)),
     (OWN_KEY, "server", (KEY, KEY, KEY, YES, KEY, KEY)),
     (replace(OWN_KEY, is_open=True), "client", (KEY, KEY, KEY, YES, KEY, KEY)),
-    (replace(OWN_KEY, needs_credentials=True), "client", (KEY, KEY, KEY, YES, KEY, KEY)),
+    (replace(OWN_KEY, is_restricted=True), "client", (KEY, KEY, KEY, YES, KEY, KEY)),
     (replace(OWN_KEY, token_roles=("server",)), "server", (TOKEN,) * 6),
-    (replace(FIRST_HOUR, needs_credentials=True), "client", (TOKEN,) * 6),
-    (Policy(needs_credentials=True, certifies_clients=True), "client", (YES,) * 6),
-    (Policy(needs_credentials=True, certifies_clients=True), "server", (TOKEN,) * 6),
+    (replace(FIRST_HOUR, is_restricted=True), "client", (TOKEN,) * 6),
+    (Policy(is_restricted=True, certifies_clients=True), "client", (YES,) * 6),
+    (Policy(is_restricted=True, certifies_clients=True), "server", (TOKEN,) * 6),
 ]
 FLAGS = (False, True)
 CANDIDATES = [
@@ -60,7 +60,7 @@ def test_no_combination_readmits_a_revoked_host_or_replaces_a_required_token():
         assert decide(replace(candidate, is_revoked=True), policy) is Verdict.REVOKED
         assert decide(candidate, replace(policy, token_roles=(candidate.role,))) is TOKEN
         has_operators_key = candidate.proves_key and policy.key_source == "operator"
-        assert (decide(candidate, replace(policy, needs_credentials=True)) is YES) == has_operators_key
+        assert (decide(candidate, replace(policy, is_restricted=True)) is YES) == has_operators_key
 
 
 @pytest.mark.parametrize(

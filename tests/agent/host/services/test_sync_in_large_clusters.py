@@ -125,3 +125,17 @@ async def test_a_postponed_full_sync_does_not_count_as_a_success(autojump_clock,
     agent.backend.failure = None
     await trio.sleep(HOLD_S)
     assert not agent.synchronizer.failures
+
+
+async def test_a_service_that_was_first_written_in_a_full_sync_returns_after_a_deletion(autojump_clock, nursery):
+    agent = await synced(nursery)
+    agent.backend.failure = Unreachable("the server is down")
+    for service in ("cache", "db"):  # the second waits for the full sync that follows the failure
+        await agent.add(service)
+        await trio.testing.wait_all_tasks_blocked()
+    agent.backend.failure = None
+    await trio.sleep(10)
+    assert agent.has("db")
+    await agent.backend.apply(Deregister("n", service_id="db"))
+    await trio.sleep(INTERVAL_S)
+    assert agent.has("db")
