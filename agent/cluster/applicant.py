@@ -37,7 +37,7 @@ from agent.system.net.addresses import Address, join_address, split_address
 from agent.system.net.endpoints import resolve
 from mesh.ca.agents import proof
 from mesh.causes import Cause, Caused, as_caused
-from mesh.errors import Code, MeshError, Refused, Unreachable
+from mesh.errors import Code, MeshError, NoLeader, Refused, Unreachable
 from mesh.gossip.links import is_linked
 from mesh.gossip.stream import GREETING_SERVERS_MAX, Greeting
 from mesh.model.agent_tls import Stage
@@ -256,7 +256,7 @@ class Applicant:
         """Return the most telling of the servers' errors, and plan a retry if this agent only has to wait."""
         errors = sorted(errors, key=lambda one: (one.code != Code.NEEDS_APPROVAL, isinstance(one, Unreachable)))
         error = errors[0] if errors else Unreachable("no server is known")
-        self._was_denied = not isinstance(error, Unreachable) and not self._port.shown.is_certified
+        self._was_denied = isinstance(error, Refused | NoLeader) and not self._port.shown.is_certified
         if error.code in (Code.NEEDS_APPROVAL, Code.NO_LEADER, Code.ALREADY_EXISTS):
             self._retry_later(lead)
         elif self._pending == lead:

@@ -263,7 +263,6 @@ class ServerCluster(Cluster):
         self.backend = self._make_backend()
         self.subscriptions = self._make_subscriptions(raft)
         self.rpc = self._make_rpc()
-        self._own_certificate = self._begin_certificates()
         self._set_up_admission()
         self._auditor = self._make_auditor(fsm)
         self._journal = JournalKeeper(
@@ -445,6 +444,7 @@ class ServerCluster(Cluster):
         return self._certificate(self._trust)
 
     def _set_up_admission(self) -> None:
+        self._own_certificate = self._begin_certificates()
         config, authority = self._config, self.agent_authority
         self.applicant = self._make_applicant(
             stored_key=lambda: self.store.agent_tls.admission.gossip_key,
@@ -630,7 +630,7 @@ class ServerCluster(Cluster):
         response(OperatorCall, lambda call: self.voters.operate(call.action))
         response(BootstrapCall, self._bootstrapper.answer)
         response(ServerSettingsCall, settings)
-        response(JoinCall, self.agent_authority.join)
+        response(JoinCall, self.agent_authority.join, has=lambda _: not self.agent_authority.has_cluster)
         checker = JoinChecker(self.store, self.agent_authority, self.gossip, config, self.runtime.unix_time_s)
         response(JoinCheckCall, checker.answer)
         admission = DatacenterAdmission(

@@ -68,7 +68,7 @@ from mesh.ca import agents
 from mesh.ca.admission import Candidate, Policy, Verdict, approval_command, decide
 from mesh.ca.agents import proof
 from mesh.ca.parsing import converting_errors
-from mesh.errors import Code, NoLeader, NotFound, Refused
+from mesh.errors import Code, NoLeader, NotFound, Refused, Unreachable
 from mesh.gossip.admission import Admission as Networks
 from mesh.gossip.links import is_linked
 from mesh.gossip.members import Member
@@ -212,6 +212,11 @@ class AgentAuthority:
             _LOG.info("created the CA for agent certificates")
 
     @property
+    def has_cluster(self) -> bool:
+        """True if this server knows an agent CA, from its log or from its last run."""
+        return bool(self._store.agent_tls.roots or self._port.trust.roots)
+
+    @property
     def _has_admission(self) -> bool:
         """True unless a server of `PREVIOUS` remains, which could not store that state."""
         return self._store.formats >= Level.ONE_SET_OF_DEFAULTS
@@ -256,6 +261,8 @@ class AgentAuthority:
         """
         csr = agents.load_request(call.csr_der)
         state = self._store.agent_tls
+        if not self.has_cluster:  # new servers at a lost cluster's addresses would otherwise wait for each other
+            raise Unreachable("this server belongs to no cluster yet")
         if not state.roots:
             raise NoLeader("the agent CA is not ready yet; try again")
         if not is_node_name(call.node):

@@ -1,0 +1,52 @@
+"""An agent's way into a closed cluster, and out of a lost one."""
+
+import pytest
+
+from mesh.errors import Unreachable
+from mesh.model.agent_tls import Stage
+from mesh.model.command import KvSet
+from tests.support.agents.clusters import until, world
+
+pytestmark = pytest.mark.slow
+OWN_KEY = bytes(32)
+
+
+async def closed(*agents) -> None:
+    await until(lambda: all(agent.cluster.port.trust.stage == Stage.CLOSED for agent in agents))
+
+
+async def test_servers_that_are_referred_to_each_other_by_a_stale_member_still_found_a_cluster():
+    async with world(expect=1) as old, world(expect=2) as new:
+        server, first = await old.start_server("old"), await new.start_server("s1")
+        await closed(server)
+        server.cluster.applicant._referral = lambda: (f"127.0.0.1:{first.cluster.rpc_port}",)
+        new.agents["old"] = server
+        second = await new.start_server("s2")
+        await closed(first, second)
+        assert first.cluster.store.cluster_id != server.cluster.store.cluster_id
+
+
+async def test_a_client_on_the_same_machine_follows_a_rebuilt_server_that_has_the_same_key():
+    async with world(expect=1) as cluster:
+        server = await cluster.start_server("s1", gossip_key=OWN_KEY)
+        client = await cluster.start_client("c1", gossip_key=OWN_KEY)
+        await closed(server, client)
+        await cluster.agents.pop("s1").kill()
+        del cluster.agents["c1"]
+        rebuilt = await cluster.start_server("s2", gossip_key=OWN_KEY)
+        await closed(rebuilt)
+        await client.cluster.gossip.join(["{}:{}".format(*rebuilt.cluster.gossip.address)])
+        assert await client.write(KvSet("k"))
+        assert client.cluster.port.trust.roots == rebuilt.cluster.port.trust.roots
+
+
+async def test_a_running_cluster_keeps_a_client_that_is_told_to_join_another():
+    async with world(expect=1) as own, world(expect=1) as other:
+        server, client = await own.start_server("s1"), await own.start_client("c1")
+        foreign = await other.start_server("s2")
+        await closed(server, client, foreign)
+        await until(client.cluster.has_leader)
+        with pytest.raises(Unreachable, match="belongs to another cluster"):
+            await client.cluster.join("{}:{}".format(*foreign.cluster.gossip.address))
+        assert await client.write(KvSet("k"))
+        assert client.cluster.port.trust.cluster_id == server.cluster.store.cluster_id
