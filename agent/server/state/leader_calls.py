@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from agent.cluster.gossip.servers import ServerList
 from agent.common.rpc import Address, RpcPool
-from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, LeaderCall, StatusCall, decode_result
+from agent.common.rpc.calls import CALLS, RPC_TIMEOUT_S, LeaderCall, ReadIndexCall, StatusCall, decode_result
 from agent.server.raft.driver import RaftDriver
 from agent.server.raft.leadership import Hold, Leadership
 from agent.system.gate import WAKE_UPS
@@ -74,26 +74,35 @@ class LeaderCalls:
         configured = self._raft.status.voters
         return tuple(sorted(join_address(at) if at else configured[node_id] for node_id, at in found.items()))
 
-    async def voters_at_leader(self) -> tuple[str, ...]:
-        """Ask the leader for the RPC addresses of the Raft voters, and return them.
-
-        A server that is leaving must ask, because it receives no Raft updates after its removal. Raises NoLeader,
-        Unreachable or OutcomeUnknown if the call fails.
-        """
-        if self.leadership.is_leader:
-            return self.voters()
-        call = StatusCall()
-        return decode_result(call, await self.send(CALLS.encode(call), RPC_TIMEOUT_S)).peers
-
     async def wait_removed(self, address: Address, poll_s: float) -> None:
-        """Ask the leader every `poll_s` seconds until the server at `address` is no longer a voter."""
-        while True:
-            try:
-                if join_address(address) not in await self.voters_at_leader():
-                    return
-            except MeshError as error:
-                _LOG.debug("asking the leader for its voters: %s", error)
-            await trio.sleep(poll_s)
+        """Wait until a leader with a quorum no longer has this server, at `address`, among its voters.
+
+        A removed server receives no Raft messages and soon knows no leader, so it asks all live servers.
+        """
+
+        async def ask(server: Address) -> None:
+            while not await self._leads_without(server, address):  # noqa: ASYNC110 (a remote state)
+                await trio.sleep(poll_s)
+            nursery.cancel_scope.cancel()
+
+        async with trio.open_nursery() as nursery:
+            for server in self._servers.all():
+                if server.alive and server.address != address:
+                    nursery.start_soon(ask, server.address)
+            await trio.sleep_forever()
+
+    async def _leads_without(self, server: Address, removed: Address) -> bool:
+        call, barrier = StatusCall(), ReadIndexCall(forwarded=True)
+        try:
+            status = decode_result(call, await self._pool.call(server, CALLS.encode(call), timeout_s=RPC_TIMEOUT_S))
+            if status.leader != join_address(server) or join_address(removed) in status.peers:
+                return False
+            # A leader lists the new voters before a majority of them has responded.
+            decode_result(barrier, await self._pool.call(server, CALLS.encode(barrier), timeout_s=RPC_TIMEOUT_S))
+        except MeshError as error:
+            _LOG.debug("asking %s for its voters: %s", join_address(server), error)
+            return False
+        return True
 
     def shown_address(self) -> str:
         """Return the leader's RPC address as `host:port`, or "" if there is no leader."""

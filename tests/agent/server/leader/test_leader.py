@@ -118,6 +118,17 @@ async def test_a_server_that_leaves_hands_over_and_is_no_voter_any_more(monkeypa
         await leader.write(KvSet("k", b"v"))
 
 
+async def test_a_server_learns_of_its_removal_after_it_has_lost_its_leader(autojump_clock):
+    async with three_servers() as cluster:
+        leader = await cluster.wait_for_leader()
+        leaving = next(one for one in cluster.servers() if one is not leader).cluster
+        await leaving.gossip.leave()
+        await until(lambda: leaving.node_id not in leader.cluster.raft.status.voters)
+        await until(lambda: leaving.leadership.leader_id is None)
+        with trio.fail_after(departure.REMOVAL_DEADLINE_S):
+            await leaving._leader.wait_removed(leader.cluster.servers.get(leaving.node_id).address, 0.05)
+
+
 async def test_a_server_may_leave_only_while_the_other_voters_respond(autojump_clock):
     async with three_servers() as cluster:
         leader = await cluster.wait_for_leader()
