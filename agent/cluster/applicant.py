@@ -91,6 +91,8 @@ class Applicant:
         self._turn = trio.Lock()
         self._other_cluster = Caused("")
         self._once = OnceLog(_LOG)
+        self.operators_joins = 0
+        """The number of `mesh join` commands in flight."""
         self._inquiries = 0
         self._was_denied = False
         gossip.answer_greeting = self._answer_greeting
@@ -133,7 +135,11 @@ class Applicant:
     def _answer_greeting(self, greeting: Greeting) -> Greeting:
         has_keys = bool(self._encryption.keys)
         if not has_keys and greeting.pool == self._config.datacenter and (servers := self._others_in(greeting)):
-            self._retry_later(_Lead(servers=servers, voucher=greeting.voucher))
+            awaited = self._pending.servers if self._pending and self._certificate.approval_command else servers
+            if set(servers) & set(awaited):  # no other cluster takes a host that waits for its approval
+                self._retry_later(
+                    _Lead(servers=tuple(one for one in servers if one in awaited), voucher=greeting.voucher)
+                )
         pin = "" if has_keys else self._certificate.pin
         return Greeting(pool=self._config.datacenter, servers=self._referral(), pin=pin)
 
@@ -169,8 +175,11 @@ class Applicant:
                 return True
         finally:
             self._inquiries -= 1
-        if is_named and greeting.pin and not greeting.servers and trust.has_generated_key and self._referral():
-            return await self._vouch_for(endpoint, greeting.pin)
+        if greeting.pin and not greeting.servers and trust.has_generated_key and self._referral():
+            if is_named and (self.operators_joins or not trust.revoked):  # `retry_join` may still name a revoked host
+                return await self._vouch_for(endpoint, greeting.pin)
+            # A member that has lost its data may have no seed address, and can then ask for an approval.
+            await self._greet(endpoint, Greeting(pool=self._config.datacenter, servers=self._referral()))
         if greeting.servers and trust.has_generated_key:
             raise Refused(Caused("that agent belongs to another cluster, or has an old gossip key", Cause.GOSSIP_KEY))
         return False

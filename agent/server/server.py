@@ -121,7 +121,7 @@ from agent.server.state.watches import WatchedState, Watches
 from agent.server.state.writes import LocalWrites
 from agent.server.subscriptions.server import SubscriptionServer
 from agent.server.tokens import ServerTokens
-from agent.server.trust import Introductions, LocalTrust, keep_mtls_required
+from agent.server.trust import Introductions, LocalTrust
 from agent.server.voter_clocks import VoterClocks
 from agent.system.capacity import waiting_calls_max
 from agent.system.garbage import postpone_full_collections
@@ -222,7 +222,7 @@ class ServerCluster(Cluster):
             send=self._transport.send,
             rng=runtime.random_source("raft"),
             on_leadership=self.leadership.update,
-            on_loaded=partial(keep_mtls_required, self.port, self.store),
+            on_loaded=lambda commands: self._trust.load(self.port, commands, cluster_id),
             name_of=self._name_of,
         )
         self._clocks = VoterClocks(
@@ -476,7 +476,8 @@ class ServerCluster(Cluster):
 
     async def _operate_agent_tls(self, call: AgentTlsCall) -> AgentTlsReport:
         is_unchecked = self.acl.mode == "off" and call.asker.agent and self.port.is_closed
-        if is_unchecked and self.store.agent_tls.admission.gossip_key and makes_server(call.action):
+        has_operators_key = self.gossip_keys() and not self.store.agent_tls.admission.gossip_key
+        if is_unchecked and not has_operators_key and makes_server(call.action):
             raise Refused("this could admit a server, which gets the CA's key; without ACLs, run it on a server")
         return await self.agent_authority.operate(call.action)
 

@@ -18,7 +18,7 @@ from agent.system.gate import WAKE_UPS, GatedEvent
 from agent.system.ticks import tick_after
 from mesh.errors import MeshError, ProtocolError
 from mesh.gossip.events import GossipEvent, MemberJoined, MemberUpdated
-from mesh.model.agent_tls import AgentRoot, AgentTrust, OtherDatacenter
+from mesh.model.agent_tls import AgentRoot, AgentTls, AgentTrust, OtherDatacenter, Stage
 from mesh.model.command import COMMAND_CODEC, AgentTlsSet
 from mesh.state.store import Store
 from mesh.state.watch import AGENT_TLS, ROOTS
@@ -43,25 +43,14 @@ def _for_strangers(trust: AgentTrust, node: str) -> AgentTrust:
     return replace(trust, revoked={node: trust.revoked[node]} if node in trust.revoked else {}, datacenters={})
 
 
-def keep_mtls_required(port: PortTls, store: Store, commands: Iterable[bytes]) -> None:
-    """Require mTLS from startup if there is no identity file, but the snapshot or the log's `commands` require it.
-
-    The log is applied only after a leader has connected. Until then, any caller could pose as that leader.
-    """
-    if port.trust.roots:
-        return
-    required, index = store.agent_tls.is_closed, store.agent_tls.modify_index
+def _latest_state(store: Store, commands: Iterable[bytes]) -> tuple[AgentTls, int]:
+    """Return the agent CA's state after the snapshot and the log's `commands`, and a lower bound of its index."""
+    state, index = store.agent_tls, store.agent_tls.modify_index
     for data in commands:
         with suppress(ProtocolError):  # applying it rejects it too
             if b"AgentTlsSet" in data and isinstance(command := COMMAND_CODEC.decode(data), AgentTlsSet):
-                required, index = command.value.is_closed, command.cas_index + 1
-    if required:
-        port.required_before_index = index
-        if not port.shown.is_certified:
-            _LOG.warning(
-                "this server has lost its certificate, and the cluster requires one. If it obtains none, give it a "
-                "join token; if no server has one, run `mesh operator raft recover`"
-            )
+                state, index = command.value, command.cas_index + 1
+    return state, index
 
 
 class LocalTrust(RemoteTrust):
@@ -99,6 +88,27 @@ class LocalTrust(RemoteTrust):
         self._settings_changed = GatedEvent(WAKE_UPS)
         self._compare_settings()
         watches.tell((AGENT_TLS, ROOTS), self._compare_settings)
+
+    def load(self, port: PortTls, commands: Iterable[bytes], cluster_id: str) -> None:
+        """Take the trust settings from the snapshot and the log's `commands`, if there is no identity file.
+
+        The log is applied only after a leader has connected. Until then, any caller could pose as that leader.
+        """
+        if port.trust.roots:
+            return
+        state, index = _latest_state(self._store, commands)
+        if state.is_closed:
+            port.required_before_index = index
+        if state.admission.stage > Stage.OPEN and cluster_id and not state.required:
+            # The cluster may have closed while this server was down, and may need its vote before it can admit it.
+            logged = Store()
+            logged.agent_tls, self._saved = state, state.roots[0]
+            port.change(trust=replace(trust_of(logged, self._unix_time_s()), cluster_id=cluster_id, index=0))
+        elif state.is_closed and not port.shown.is_certified:
+            _LOG.warning(
+                "this server has lost its certificate, and the cluster requires one. If it obtains none, give it a "
+                "join token; if no server has one, run `mesh operator raft recover`"
+            )
 
     def _compare_settings(self) -> None:
         """Wake the agents' long polls if the trust settings differ. Each use of a join token changes only the index."""

@@ -49,6 +49,7 @@ class Policy(msgspec.Struct, frozen=True, kw_only=True):
     is_open: bool = False
     is_first_hour: bool = False
     enforces_acls: bool = False
+    is_on_loopback: bool = False  # the servers are; elsewhere, port forwarding can make any caller seem local
 
 
 def decide(candidate: Candidate, policy: Policy) -> Verdict:
@@ -70,7 +71,8 @@ def decide(candidate: Candidate, policy: Policy) -> Verdict:
         is_early = policy.is_first_hour and candidate.place == "private"
         has_reason = is_early or candidate.place == "machine" or candidate.proves_key or candidate.is_named
     else:  # without ACLs, every process on a server's machine can approve a server
-        has_reason = candidate.place == "machine" and (policy.is_first_hour or not policy.enforces_acls)
+        is_local = candidate.place == "machine" and policy.is_on_loopback
+        has_reason = is_local and (policy.is_first_hour or not policy.enforces_acls)
     return Verdict.ADMITTED if policy.is_open or candidate.is_approved or has_reason else Verdict.NEEDS_APPROVAL
 
 

@@ -91,7 +91,11 @@ def restore_cluster(changes: Changes, backup: RestoreSource, *, node: str, addre
             click.confirm("Are they lost for good?", abort=True, err=True)
     gossip_key = b64encode(membership.lan_keys[0]).decode()
     settings = contents.agent_settings(node, address, meta.datacenter, is_server=True)
-    settings |= membership.settings | {"encrypt": gossip_key}
+    settings |= membership.settings
+    if (
+        not membership.agent_tls.admission.gossip_key
+    ):  # a generated key is not the WAN pool's; the keyring files have both
+        settings["encrypt"] = gossip_key
     host_checks.require_compatible(settings, node, meta.datacenter)
 
     def fill() -> None:

@@ -289,7 +289,8 @@ class AgentCertificate:
             self.approval_command = approval_command(self._node, self._role, self.pin) if is_waiting else ""
             self._has_update.set()
             raise
-        known = self._port.trust.roots
+        # Only a generated key is lost with its cluster. The next one must prove the operator's.
+        known = self._port.trust.has_generated_key if is_move else bool(self._port.trust.roots)
         proven = any(
             hmac.compare_digest(proof(key, "trust", csr_der + encode(response.trust.roots)), response.proof)
             for key in keys

@@ -22,7 +22,7 @@ from mesh.causes import Cause, Caused
 from mesh.errors import Refused, Unreachable
 from mesh.gossip.admission import Admission
 from mesh.gossip.config import GossipConfig
-from mesh.gossip.events import GossipEvent, MemberEvent
+from mesh.gossip.events import GossipEvent, MemberEvent, MemberReaped
 from mesh.gossip.members import Member
 from mesh.gossip.stream import Greeting
 
@@ -98,7 +98,13 @@ class WanPool:
     def _handle_event(self, event: GossipEvent) -> None:
         self._rejected.handle_event(event, is_wan=True)
         if isinstance(event, MemberEvent):
-            self._add_host(event.member.address)
+            member = event.member
+            # Another host may get the address of a member that is gone. The LAN pool admits this datacenter's servers.
+            may_return = member.status == "failed" and member.tags.get("dc") != self._datacenter
+            if (member.status == "alive" or may_return) and not isinstance(event, MemberReaped):
+                self._add_host(member.address)
+            elif all(other.address != member.address or other.status != "alive" for other in self.gossip.members()):
+                self._known_hosts.pop(member.address, None)
         self._on_event(event)
 
     def _add_host(self, host: str) -> None:
@@ -108,7 +114,7 @@ class WanPool:
             del self._known_hosts[next(iter(self._known_hosts))]
 
     def _source_problem(self, host: str) -> str:
-        is_known = host in self._known_hosts or any(server.address[0] == host for server in self._servers.all())
+        is_known = host in self._known_hosts or any(one.alive and one.address[0] == host for one in self._servers.all())
         if is_known or self._admits_stranger(host):
             return ""
         return (

@@ -65,7 +65,7 @@ from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.acl.host_tokens import host_tokens, tokens_of_host
 from mesh.acl.owners import checked_names
 from mesh.ca import agents
-from mesh.ca.admission import Candidate, Policy, Verdict, approval_command, decide
+from mesh.ca.admission import Candidate, Policy, Verdict, approval_command, decide, place_of
 from mesh.ca.agents import proof
 from mesh.ca.parsing import converting_errors
 from mesh.errors import Code, NoLeader, NotFound, Refused, Unreachable
@@ -403,6 +403,7 @@ class AgentAuthority:
             certifies_clients=self._port.given.certifies_clients and not state.required,
             is_open=admission.stage == Stage.OPEN or bool(admission.kept_open_by),
             is_first_hour=self._runtime.unix_time_s() < admission.open_until_s,
+            is_on_loopback=place_of(self._config.bind_address, ()) == "machine",
             enforces_acls=self._store.acl.mode.mode != "off",
         )
 

@@ -2,6 +2,7 @@
 
 import pytest
 
+from agent.cluster.ca.agent_certificate import FILE
 from mesh.errors import Unreachable
 from mesh.model.agent_tls import Stage
 from mesh.model.command import KvSet
@@ -50,3 +51,26 @@ async def test_a_running_cluster_keeps_a_client_that_is_told_to_join_another():
             await client.cluster.join("{}:{}".format(*foreign.cluster.gossip.address))
         assert await client.write(KvSet("k"))
         assert client.cluster.port.trust.cluster_id == server.cluster.store.cluster_id
+
+
+async def test_a_server_without_its_certificate_returns_although_the_quorum_needs_it(tmp_path):
+    async with world(expect=2) as cluster:
+        first, second = await cluster.start_server("s1"), await cluster.start_server("s2", tmp_path)
+        await closed(first, second)
+        await until(lambda: first.cluster.store.cluster_id in (tmp_path / "raft/origin.json").read_text())
+        await cluster.agents.pop("s2").kill()
+        (tmp_path / "raft" / FILE).unlink(missing_ok=True)
+        second = await cluster.start_server("s2", tmp_path, rpc_port=second.cluster.rpc_port)
+        assert await second.write(KvSet("k"))
+
+
+async def test_a_client_with_the_operators_key_does_not_move_to_a_cluster_without_it():
+    async with world(expect=1) as own, world(expect=1) as other:
+        server = await own.start_server("s1", gossip_key=OWN_KEY)
+        client, foreign = await own.start_client("c1", gossip_key=OWN_KEY), await other.start_server("s2")
+        await closed(server, client, foreign)
+        await server.kill()
+        await until(lambda: client.cluster.servers.preferred() is None)
+        with pytest.raises(Unreachable, match="does not have this cluster's gossip key"):
+            await client.cluster.gossip.join(["{}:{}".format(*foreign.cluster.gossip.address)])
+        assert client.cluster.gossip_keys() == (OWN_KEY,)

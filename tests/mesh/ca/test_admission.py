@@ -22,10 +22,10 @@ OWN_KEY = replace(FIRST_HOUR, key_source="operator")
 # The verdicts for each of REASONS.
 TABLE = [
     (FIRST_HOUR, "client", (WAITS, YES, YES, YES, YES, YES)),
-    (FIRST_HOUR, "server", (WAITS, WAITS, YES, WAITS, WAITS, YES)),
+    (FIRST_HOUR, "server", (WAITS, WAITS, WAITS, WAITS, WAITS, YES)),
     (Policy(), "client", (WAITS, WAITS, YES, YES, YES, YES)),
-    (Policy(), "server", (WAITS, WAITS, YES, WAITS, WAITS, YES)),
-    (Policy(enforces_acls=True), "server", (WAITS, WAITS, WAITS, WAITS, WAITS, YES)),
+    (Policy(is_on_loopback=True), "server", (WAITS, WAITS, YES, WAITS, WAITS, YES)),
+    (Policy(is_on_loopback=True, enforces_acls=True), "server", (WAITS, WAITS, WAITS, WAITS, WAITS, YES)),
     (Policy(is_open=True), "client", (YES,) * 6),
     (Policy(is_open=True), "server", (YES,) * 6),
     (OWN_KEY, "client", (WAITS, WAITS, WAITS, YES, WAITS, YES)),
