@@ -75,7 +75,7 @@ async def test_old_data_opens_while_a_server_is_missing_and_is_migrated_when_it_
 
 
 async def test_a_new_command_is_rejected_while_a_server_of_the_previous_release_is_a_member(monkeypatch):
-    monkeypatch.setattr(formats, "ADDITIONS", {"KvDelete": LEVEL})
+    monkeypatch.setattr(formats, "ADDITIONS", formats.ADDITIONS | {"KvDelete": LEVEL})
     async with world(expect=2) as cluster:
         with monkeypatch.context() as patch:
             patch.setattr(membership, "LEVEL", PREVIOUS.formats)

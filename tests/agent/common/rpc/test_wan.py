@@ -49,7 +49,7 @@ async def test_joining_one_server_of_another_datacenter_discovers_all_its_server
 async def test_a_write_that_an_older_remote_datacenter_would_partly_lose_is_rejected(monkeypatch):
     async with world(expect=1) as here, world(expect=1) as there:
         server = await here.start_server("s1", wan_port=0)
-        monkeypatch.setattr(formats, "ADDITIONS", {"KvDelete": formats.LEVEL})
+        monkeypatch.setattr(formats, "ADDITIONS", formats.ADDITIONS | {"KvDelete": formats.LEVEL})
         with monkeypatch.context() as patch:
             patch.setattr(membership, "LEVEL", PREVIOUS.formats)
             away = await there.start_server("s1", wan_port=0, datacenter="dc2")
