@@ -130,6 +130,7 @@ class SimulatedAgent:
             has_leader=cluster.has_leader,
             lag_s=cluster.lag_s,
             host_token=cluster.host_token,
+            gossip=gossip,
         )
         self.host.sidecars_wanted = trio.Event()
         self.host.supervisor._directory.remove()  # no worker ever starts

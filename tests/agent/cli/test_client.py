@@ -111,6 +111,7 @@ def test_check_makes_no_call_that_needs_a_leader_when_there_is_none() -> None:
         "/v1/agent/internal-errors": b'{"Errors": []}',
         "/v1/agent/members": b"[]",
         "/v1/status/leader": b'""',
+        "/v1/operator/raft/configuration": b'{"Servers": []}',  # a stale read
     }
     with _agent(responses, {}) as address:
         result = CliRunner().invoke(cli, ["check", f"-http-addr={address}"])
