@@ -269,6 +269,7 @@ async def explain(
     may_close = admission.status == 403 and not called.neighbours and not is_http
     effects = partial(_path_effects, asked, caller, called, inputs, config, choice, datacenter, is_http=is_http)
     moves, ineffective = await offload({}, effects, rows=len(rows))
+    remarks = (f"only instances with the tag {tag}",) if tag else moves
     return Explanation(
         _shown_protocol(listener, called, arrival),
         listeners,
@@ -276,11 +277,7 @@ async def explain(
         choice.skipped,
         choice.rule,
         choice.action,
-        (
-            *choice.extras,
-            *_chosen_by_caller(called, choice),
-            *((f"only instances with the tag {tag}",) if tag else moves),
-        ),
+        (*choice.extras, *_chosen_by_caller(called, choice), *remarks),
         destinations,
         admission.with_remark(caller.remark) if caller.remark else admission,
         called.port,
