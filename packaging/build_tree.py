@@ -120,7 +120,7 @@ def add_mesh(tree: Path, work: Path) -> None:
     remove_unused(site)
     # Stripping can damage a library that auditwheel has patched. These have no patches, and most of the symbols.
     unstripped = ("yaml/*.so", "msgpack/*.so", "httptools/*/*.so", "msgspec/*.so", "cryptography/**/*.so", "*.so")
-    unstripped += ("re2/*.so", "bcrypt/*.so", "google/_upb/*.so", "backports/zstd/*.so", "charset_normalizer/*.so")
+    unstripped += ("re2/*.so", "bcrypt/*.so", "google/_upb/*.so", "charset_normalizer/*.so")
     run(binutil("strip"), "--strip-unneeded", *(path for pattern in unstripped for path in site.glob(pattern)))
     shutil.copy(ROOT / "packaging/files/sitecustomize.py", site)
     shutil.copy(ROOT / "packaging/files/mesh", tree / "bin")
