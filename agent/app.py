@@ -491,7 +491,7 @@ class Agent:
                     await host.stop(drain=self._has_left)
             nursery.cancel_scope.cancel()
 
-    async def _make_cluster(self, config: AgentConfig) -> "ServerCluster | ClientCluster":
+    async def _make_cluster(self, config: AgentConfig) -> ServerCluster | ClientCluster:
         if config.server:
             from agent.server.opening import open_server
             from agent.server.suspended import SuspendedServer, must_suspend
@@ -630,7 +630,7 @@ class Agent:
         self._has_left = True  # the workers drain
         self._stop_requested.set()
 
-    async def _leave_unaccepted_upgrade(self, server: "ServerCluster") -> None:
+    async def _leave_unaccepted_upgrade(self, server: ServerCluster) -> None:
         try:
             await check_after_join(server, self._config)
         except ConfigError as error:

@@ -53,7 +53,7 @@ class Writers:
         while not self._ended.is_set():
             self.results.append(load(self._leader.url, self._script, self._folder, seconds=5))
 
-    def __enter__(self) -> "Writers":
+    def __enter__(self) -> Writers:
         self._thread.start()
         return self
 

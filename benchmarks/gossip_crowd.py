@@ -54,7 +54,7 @@ class Crowd:
         self._restarts = map(_restarted, self._entries)
 
     @contextmanager
-    def running(self) -> Iterator["Crowd"]:
+    def running(self) -> Iterator[Crowd]:
         """Serve in a thread, and close the sockets afterwards."""
         stop = threading.Event()
         with ExitStack() as stack:

@@ -63,7 +63,7 @@ class Pool:
         self._hosts = {name: loopback_address() for name in self.names}
         self._processes: dict[str, subprocess.Popen] = {}
 
-    def __enter__(self) -> "Pool":
+    def __enter__(self) -> Pool:
         for name in self.names:
             self.start(name)
         return self

@@ -91,7 +91,7 @@ class Probe(threading.Thread):
             try:
                 connection.request("GET", "/v1/agent/version")
                 connection.getresponse().read()
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 connection.close()
                 continue
             self.waits_ms.append((time.perf_counter() - began) * 1000)

@@ -65,7 +65,7 @@ def _is_serving(host: Host) -> bool:
     try:
         with host.entered():
             return all(get(LOOPBACK, port) == (200, BODY) for port in (TWO_HOPS, TCP_MTLS))
-    except (OSError, AssertionError):
+    except OSError, AssertionError:
         return False
 
 

@@ -61,7 +61,7 @@ class _Background(threading.Thread):
             self._step(self.count)
             self.count += 1
 
-    def __enter__(self) -> "_Background":
+    def __enter__(self) -> _Background:
         self.start()
         return self
 

@@ -32,7 +32,7 @@ def wait_until(what: str, condition, timeout_s: float = _READY_TIMEOUT_S) -> Non
         try:
             if condition():
                 return
-        except (OSError, ValueError):
+        except OSError, ValueError:
             pass
         time.sleep(0.05)
     raise TimeoutError(f"waited {timeout_s} s for {what}")

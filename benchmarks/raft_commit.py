@@ -163,7 +163,7 @@ class Link:
                     data = b"".join(self._queue)
                     self._queue.clear()
                     await stream.send_all(data)
-            except (OSError, trio.BrokenResourceError):
+            except OSError, trio.BrokenResourceError:
                 await trio.sleep(0.1)
 
 

@@ -61,7 +61,7 @@ def pour(address, port, seconds, connections):
         with connection, connection.makefile("rb") as response:
             try:
                 arrived += int(response.readline())
-            except (OSError, ValueError):
+            except OSError, ValueError:
                 failed += 1
     return arrived, failed
 

@@ -187,7 +187,7 @@ def soak(folder: Path, seconds: float) -> tuple[Load, Turmoil]:
             try:
                 with contextlib.closing(Peer(socket.create_connection((web.address, TO_API), 1.0))) as peer:
                     return bool(_ask(peer, "GET"))
-            except (OSError, AssertionError, ValueError):
+            except OSError, AssertionError, ValueError:
                 return False
 
         wait_until(answers)

@@ -73,7 +73,7 @@ class Bench:
             try:
                 with caller.entered():
                     return get(address, port) == (200, body)
-            except (OSError, AssertionError):
+            except OSError, AssertionError:
                 return False
 
         wait_until(responds, timeout_s=READY_S, why=self.agent.log.read_text)

@@ -30,14 +30,14 @@ class Coordinate(msgspec.Struct, frozen=True):
         total = sum(self.vector) + self.error + self.adjustment + self.height
         return len(self.vector) == DIMENSIONS and math.isfinite(total)
 
-    def raw_distance_s(self, other: "Coordinate") -> float:
+    def raw_distance_s(self, other: Coordinate) -> float:
         """Return the estimated round-trip time to `other` in seconds, before the `adjustment` corrections.
 
         This is the Euclidean distance between the two vectors plus the `height` of both coordinates.
         """
         return math.dist(self.vector, other.vector) + self.height + other.height
 
-    def distance_s(self, other: "Coordinate") -> float:
+    def distance_s(self, other: Coordinate) -> float:
         """Return the estimated round-trip time to `other`."""
         raw = self.raw_distance_s(other)
         adjusted = raw + self.adjustment + other.adjustment

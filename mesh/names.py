@@ -86,7 +86,7 @@ class OtherHostRef(ServiceRef, frozen=True, kw_only=True):
     """A caller on another host than its callee. A shared network does not admit it."""
 
     @classmethod
-    def of(cls, caller: ServiceRef) -> "OtherHostRef":
+    def of(cls, caller: ServiceRef) -> OtherHostRef:
         return cls(*msgspec.structs.astuple(caller))
 
 

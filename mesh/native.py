@@ -8,9 +8,7 @@ together, and add a C function only where a profile of `make bench ARGS=realisti
 from collections.abc import Callable
 from importlib import import_module
 from importlib.util import find_spec
-from typing import Any, TypeVar, cast
-
-FunctionT = TypeVar("FunctionT", bound=Callable[..., object])
+from typing import Any, cast
 
 _NAME = "mesh._native"
 _MODULE = import_module(_NAME) if find_spec(_NAME) else None
@@ -21,6 +19,6 @@ def c_function(name: str) -> Callable[..., Any] | None:
     return None if _MODULE is None else cast("Callable[..., Any]", getattr(_MODULE, name))
 
 
-def native(name: str, reference: FunctionT) -> FunctionT:
+def native[FunctionT: Callable[..., object]](name: str, reference: FunctionT) -> FunctionT:
     """Return the C function with this name, or `reference` if the C module is not installed."""
     return cast("FunctionT", c_function(name) or reference)

@@ -141,7 +141,7 @@ class History(msgspec.Struct, frozen=True, kw_only=True):
         """True if deliveries work, and no failure that this host reports is open."""
         return not (self.error or any(entry.is_own and entry.problem.level == "failure" for entry in self.tracked))
 
-    def after_delivery(self) -> "History":
+    def after_delivery(self) -> History:
         raised = set(self.raised)
         subjects = {problem.subject for problem in (*raised, *self.cleared)}
         # A problem that a message about its subject has left out is sent again if it lasts.

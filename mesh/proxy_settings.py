@@ -5,12 +5,9 @@ Reading, validation and the reference in the manual all derive from `ProxySettin
 
 import ipaddress
 from collections.abc import Callable, Iterator, Mapping
-from typing import Annotated, Any, Final, Generic, Literal, Self, TypeVar, get_args, overload
+from typing import Annotated, Any, Final, Literal, Self, get_args, overload
 
 import msgspec
-
-ValueT = TypeVar("ValueT")
-DefaultT = TypeVar("DefaultT")
 
 Proxies = Literal["all", "sidecars", "gateways"]
 ForwardClientCert = Literal["sanitize", "forward", "append_forward", "sanitize_set", "always_forward"]
@@ -52,7 +49,7 @@ class GatewayTopology(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=T
 NO_TOPOLOGY: Final = GatewayTopology()
 
 
-class Form(msgspec.Struct, Generic[ValueT], frozen=True, kw_only=True):
+class Form[ValueT](msgspec.Struct, frozen=True, kw_only=True):
     """The type and the limits of a setting.
 
     `parse` returns None for a value that stands for the default, and raises ValueError for an invalid one. A list
@@ -64,7 +61,9 @@ class Form(msgspec.Struct, Generic[ValueT], frozen=True, kw_only=True):
     verb: str = "must be"  # between the key and `expected` in an error message
 
 
-def _checked(expected: str, is_valid: Callable[[Any], object], convert: Callable[[Any], ValueT | None]) -> Form[ValueT]:
+def _checked[ValueT](
+    expected: str, is_valid: Callable[[Any], object], convert: Callable[[Any], ValueT | None]
+) -> Form[ValueT]:
     def parse(given: object, _skip: object) -> ValueT | None:
         if not is_valid(given):
             raise ValueError(expected)
@@ -94,11 +93,11 @@ def _count(most: int | None) -> Form[int]:
     return Form(expected=f"a number from 1 to {most}" if most else "a positive number", parse=parse)
 
 
-def _choice(choices: tuple[ValueT, ...]) -> Form[ValueT]:
+def _choice[ValueT](choices: tuple[ValueT, ...]) -> Form[ValueT]:
     return _checked(f"one of {', '.join(map(str, choices))}", ("", *choices).__contains__, lambda given: given or None)
 
 
-def _list(expected: str, item: Form[ValueT]) -> Form[tuple[ValueT, ...]]:
+def _list[ValueT](expected: str, item: Form[ValueT]) -> Form[tuple[ValueT, ...]]:
     def parse(given: object, skip: Callable[[str], None]) -> tuple[ValueT, ...]:
         kept = []
         for one in given if isinstance(given, list | tuple) else (given,):
@@ -111,7 +110,9 @@ def _list(expected: str, item: Form[ValueT]) -> Form[tuple[ValueT, ...]]:
     return Form(expected=expected, parse=parse)
 
 
-def _converted(expected: str, kind: type[ValueT], is_valid: Callable[[ValueT], bool] = lambda _: True) -> Form[ValueT]:
+def _converted[ValueT](
+    expected: str, kind: type[ValueT], is_valid: Callable[[ValueT], bool] = lambda _: True
+) -> Form[ValueT]:
     def parse(given: object, _skip: object) -> ValueT:
         value = msgspec.convert(given, kind, strict=False, str_keys=True)  # its error is a ValueError
         if not is_valid(value):
@@ -161,7 +162,7 @@ _HOLD_MS: Final = number(round(HOLD_S_MAX * 1000))
 _HEAD_KIB: Final = _count(HEAD_KIB_MAX)
 
 
-class Setting(Generic[ValueT, DefaultT]):
+class Setting[ValueT, DefaultT]:
     """The declaration of one key of `Config`."""
 
     key: str
@@ -201,8 +202,8 @@ class Setting(Generic[ValueT, DefaultT]):
     @overload
     def __get__(self, settings: None, _owner: type) -> Self: ...
     @overload
-    def __get__(self, settings: "ProxySettings", _owner: type) -> ValueT | DefaultT: ...
-    def __get__(self, settings: "ProxySettings | None", _owner: type) -> Self | ValueT | DefaultT:
+    def __get__(self, settings: ProxySettings, _owner: type) -> ValueT | DefaultT: ...
+    def __get__(self, settings: ProxySettings | None, _owner: type) -> Self | ValueT | DefaultT:
         return self if settings is None else self.read(settings.config, settings.warnings)
 
     def read(self, config: Mapping[str, object], warnings: list[str]) -> ValueT | DefaultT:

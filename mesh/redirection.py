@@ -173,7 +173,7 @@ class Redirection(msgspec.Struct, frozen=True, kw_only=True):
         exempt = self.excluded_ports.union(AGENT_PORTS if user_id in self.agent_users else ())
         return sorted(set(ports) - exempt) if self.redirects(user_id) else []
 
-    def competes_with(self, other: "Redirection") -> bool:
+    def competes_with(self, other: Redirection) -> bool:
         """Return True if the rules of another sidecar would redirect some of the same connections as these rules."""
         if self.proxy_id == other.proxy_id:
             return False
@@ -206,7 +206,7 @@ def proxy_id_of(table: str) -> str | None:
     try:
         proxy_id = _ESCAPED.sub(lambda match: bytes.fromhex(match[1].decode()), escaped).decode(errors="surrogatepass")
         return proxy_id if table_name(proxy_id) == table else None
-    except (UnicodeDecodeError, ConfigError):
+    except UnicodeDecodeError, ConfigError:
         return None
 
 

@@ -6,13 +6,10 @@ Raft entries, RPC payloads, snapshots and worker configuration all use this modu
 
 import zlib
 from functools import cached_property
-from typing import Generic, TypeVar
 
 import msgspec
 
 from mesh.errors import LimitExceeded, ProtocolError
-
-T = TypeVar("T")
 
 # The largest value that a peer may send in one message. Single KV values and snapshot chunks are far smaller; the limit
 # is this high for reads of a whole KV tree.
@@ -41,14 +38,14 @@ def decompress_limited(data: bytes, what: str) -> bytes:
     return result
 
 
-class Codec(Generic[T]):
+class Codec[T]:
     """An encoder and strict decoder for one type, usually a tagged union."""
 
     def __init__(self, value_type: type[T] | object) -> None:
         self._value_type = value_type
 
     @cached_property
-    def _decoder(self) -> "msgspec.msgpack.Decoder[T]":
+    def _decoder(self) -> msgspec.msgpack.Decoder[T]:
         """The decoder, which is built at its first use, because a starting process needs few of its codecs."""
         return msgspec.msgpack.Decoder(self._value_type)
 

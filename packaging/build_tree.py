@@ -125,11 +125,11 @@ def add_mesh(tree: Path, work: Path) -> None:
     shutil.copy(ROOT / "packaging/files/sitecustomize.py", site)
     shutil.copy(ROOT / "packaging/files/mesh", tree / "bin")
     for name, source in (("mesh-cni", "kubernetes/cni/plugin.c"), ("mesh-runtime", "workloads/runtime.c")):
-        flags = ("-Os", "-static", "-s", "-Wl,--gc-sections")
+        flags = ("-std=gnu23", "-Os", "-static", "-s", "-Wl,--gc-sections")
         run("gcc", *flags, "-o", tree / "bin" / name, ROOT / "agent/integrations" / source)
     openssl = (f"-I{work}/conda/include", f"-L{tree}/lib", "-l:libssl.so.3", "-l:libcrypto.so.3")
     guard = tree / "bin/mesh-guard"
-    run("gcc", "-Os", "-s", "-o", guard, ROOT / "agent/integrations/kubernetes/cni/guard.c", *openssl)
+    run("gcc", "-std=gnu23", "-Os", "-s", "-o", guard, ROOT / "agent/integrations/kubernetes/cni/guard.c", *openssl)
     run("patchelf", "--force-rpath", "--set-rpath", "$ORIGIN/../lib", guard)
 
 

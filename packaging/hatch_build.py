@@ -62,8 +62,8 @@ class CompileHook(BuildHookInterface):
 
     def dependencies(self) -> list[str]:
         """What compiling needs, where it can be done."""
-        for_data_plane = ["mypy>=1.13", "msgspec>=0.21"] if _compiles_data_plane() else []
-        return [] if _obstacle() else ["setuptools>=77", *for_data_plane]
+        for_data_plane = ["mypy>=2.5", "msgspec>=0.23"] if _compiles_data_plane() else []
+        return [] if _obstacle() else ["setuptools>=84", *for_data_plane]
 
     def initialize(self, version: str, build_data: dict[str, Any]) -> None:
         """Adds the extension modules to a wheel, and what the program is to say of its build."""
@@ -197,7 +197,7 @@ def _compile(modules: list[str], directory: Path) -> None:
     os.chdir(ROOT)  # where mypy looks for the packages
     extensions = _generate_c(modules, directory) if modules else []
     library = extensions.pop(0) if modules and os.environ.get(TRAINING_PACKAGES) else None
-    extensions.append(Extension("mesh._native", [NATIVE], extra_compile_args=["-O3", "-g0"]))
+    extensions.append(Extension("mesh._native", [NATIVE], extra_compile_args=["-std=gnu23", "-O3", "-g0"]))
     command = ByFile(Distribution({"name": "mesh", "ext_modules": extensions}))
     command.build_lib = str(directory / "lib")
     command.build_temp = str(directory / "temp")

@@ -44,7 +44,7 @@ jobs:
       - name: Install the prerequisites
         run: |
           apt-get update -qq
-          apt-get install -y -qq --no-install-recommends ca-certificates git make procps python3-venv xz-utils
+          apt-get install -y -qq --no-install-recommends ca-certificates git make procps xz-utils
           git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - uses: actions/checkout@fbc6f3992d24b796d5a048ff273f7fcc4a7b6c09 # v5.1.0
         with:
@@ -53,6 +53,10 @@ jobs:
       - uses: mamba-org/setup-micromamba@d7c9bd84e824b79d2af72a2d4196c7f4300d3476 # v3.0.0
         with:
           init-shell: none
+      - name: Install Python and GCC
+        run: |
+          micromamba create --yes --quiet --prefix /opt/languages --channel conda-forge --override-channels python=3.15 pip gcc=16
+          echo /opt/languages/bin >>"$GITHUB_PATH"
       - uses: actions/download-artifact@3e5f45b2cfb9172054b4087a40e8e0b5a5461e7c # v8.0.1
         with:
           name: tree-${{ runner.arch }}

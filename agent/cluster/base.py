@@ -76,7 +76,7 @@ class Cluster:
     """
 
     gossip: GossipDriver
-    wan: "WanPool | None" = None
+    wan: WanPool | None = None
     acl: Resolver
     host_token: HostToken
     judge: AuthorizerLookup

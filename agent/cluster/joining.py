@@ -26,7 +26,6 @@ from agent.system.runtime import Runtime
 from mesh.ca import agents
 from mesh.errors import ConfigError, MeshError, Refused, Unreachable
 from mesh.model.agent_tls import AgentRole, AgentTrust
-from mesh.model.query import QueryResultT
 
 _LOG = logging.getLogger("mesh.agent")
 
@@ -133,7 +132,7 @@ async def _join(
     )
 
 
-async def call_with_token(
+async def call_with_token[QueryResultT](
     call: Call[QueryResultT],
     token: JoinText,
     server: Address,

@@ -19,7 +19,6 @@ from agent.common.rpc.calls import (
 from agent.common.rpc.port_tls import PortTls
 from mesh.errors import MeshError, OutcomeUnknown, Unreachable
 from mesh.model.agent_tls import AgentRoot, AgentTrust
-from mesh.model.query import QueryResultT
 
 _LOG = logging.getLogger("mesh.ca")
 HOLD_S_MAX = 300.0
@@ -74,7 +73,7 @@ class RemoteTrust:
         while not self._certified_servers():
             await self._servers.changed()
 
-    async def _call_servers(self, call: Call[QueryResultT], timeout_s: float) -> QueryResultT:
+    async def _call_servers[QueryResultT](self, call: Call[QueryResultT], timeout_s: float) -> QueryResultT:
         """Send the RPC call to the live servers with a CA-signed certificate in turn, and return the first response.
 
         A failure changes the preferred server, so that the long poll and the agent's other calls keep sharing one

@@ -366,7 +366,7 @@ def _certificate(sidecar: SidecarConfig, kind: str, certificate: x509.Certificat
             names.get_values_for_type(x509.UniformResourceIdentifier),
             names.get_values_for_type(x509.DNSName),
         )
-    except (x509.ExtensionNotFound, ValueError):
+    except x509.ExtensionNotFound, ValueError:
         uris, dns_names = [], []
     digits = f"{certificate.serial_number:x}"
     digits = digits.zfill(len(digits) + len(digits) % 2)

@@ -140,7 +140,7 @@ class HostMemory:
     def _is_retained(self, column: int) -> bool:
         try:
             fcntl.lockf(self._descriptor, fcntl.LOCK_SH | fcntl.LOCK_NB, 1, _RETAINED_FROM + column)
-        except (BlockingIOError, PermissionError):
+        except BlockingIOError, PermissionError:
             return True
         fcntl.lockf(self._descriptor, fcntl.LOCK_UN, 1, _RETAINED_FROM + column)
         return False
@@ -187,6 +187,6 @@ def _remove_stale_files(folder: Path) -> None:
 def _lock(descriptor: int, at: int) -> bool:
     try:
         fcntl.lockf(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB, 1, at)
-    except (BlockingIOError, PermissionError):  # POSIX allows either
+    except BlockingIOError, PermissionError:  # POSIX allows either
         return False
     return True

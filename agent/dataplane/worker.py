@@ -263,7 +263,7 @@ class Worker:
     async def _notify(self, frames: DescriptorStream, message: Reply) -> None:
         try:
             await self._send(frames, message)
-        except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+        except trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError:
             await frames.aclose()  # part of the message may have been sent
 
     async def _send(self, frames: DescriptorStream, reply: Reply, sockets: Sequence[socket.socket] = ()) -> None:
@@ -318,7 +318,7 @@ class Worker:
             async with stream:
                 try:
                     await self._serve_requests(stream, scope)
-                except (Unreachable, trio.BrokenResourceError, trio.ClosedResourceError):
+                except Unreachable, trio.BrokenResourceError, trio.ClosedResourceError:
                     _LOG.info("this proxy worker lost its control connection to the agent")
                 except MeshError as error:
                     self._reactor.repeats.warning("control", "a control connection was closed: %s", error)

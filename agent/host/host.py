@@ -163,7 +163,7 @@ class Host:
         lag_s: Callable[[], float],
         host_token: HostToken,
         gossip: Gossip,
-        agent_tls: "Callable[[], AgentTls] | None" = None,
+        agent_tls: Callable[[], AgentTls] | None = None,
     ) -> None:
         self._host_token = host_token
         self._config = config

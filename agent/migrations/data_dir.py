@@ -6,7 +6,7 @@ from collections.abc import Iterator
 from contextlib import suppress
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 from msgspec.structs import replace
@@ -31,8 +31,6 @@ from mesh.wire import Codec, encode
 from mesh.workloads.lifecycle.instances import InstanceRecord
 
 _LOG = logging.getLogger("mesh.migrations")
-
-StoredT = TypeVar("StoredT")
 
 
 def migrate_data_dir(config: AgentConfig, node_id: str) -> None:
@@ -73,7 +71,7 @@ def _delete_outdated_inputs(folder: Path, inputs: Journal) -> None:
     try:
         content = path.read_bytes()
         index = int(content)
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return  # the agent deletes the inputs whenever this file is missing or damaged
     if not content.startswith(b" "):
         inputs.delete()
@@ -113,7 +111,7 @@ def _give_records_instances(inputs: Journal) -> None:
     """Give each sidecar port in a record of 0.7.0 an instance. Only the latest one's name and labels are known."""
     try:
         values = inputs.read()
-    except (OSError, ProtocolError):
+    except OSError, ProtocolError:
         return  # the agent deletes a file that it cannot read
     changed: dict[bytes, bytes] = {}
     for key in (key for key in values if key.startswith(b"service ")):
@@ -211,7 +209,7 @@ def _with_free_id(check: CheckDefinition) -> CheckDefinition:
     return renamed
 
 
-def _read_all(folder: Path, shape: type[StoredT]) -> Iterator[tuple[Path, StoredT]]:
+def _read_all[StoredT](folder: Path, shape: type[StoredT]) -> Iterator[tuple[Path, StoredT]]:
     """Yield the valid files of a folder. The agent reports the others when it restores the registrations."""
     decoder = msgspec.json.Decoder(shape)
     for path in sorted(folder.glob("*.json")):
@@ -219,7 +217,7 @@ def _read_all(folder: Path, shape: type[StoredT]) -> Iterator[tuple[Path, Stored
             data = file.read(FILE_BYTES_MAX)
         try:
             stored = decoder.decode(data)
-        except (msgspec.DecodeError, ValueError, RecursionError):  # ValueError: not UTF-8
+        except msgspec.DecodeError, ValueError, RecursionError:  # ValueError: not UTF-8
             continue
         yield path, stored
 

@@ -56,7 +56,7 @@ class GuardedState:
         """Run the topic's query and filter its result. Raises a MeshError, such as PermissionDenied."""
         try:
             return (yield from self._read(topic))
-        except (MeshError, MemoryError):
+        except MeshError, MemoryError:
             raise
         except Exception as error:  # it would stop this server, and then each server on which the agent resumes
             _LOG.exception("a subscription to %s failed", type(topic.query).__name__)

@@ -2,23 +2,19 @@
 
 import math
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 import trio
 
 from mesh.errors import MeshError
 
-ItemT = TypeVar("ItemT")
-ResultT = TypeVar("ResultT")
 
-
-class _Batch(Generic[ItemT, ResultT]):
+class _Batch[ItemT, ResultT]:
     def __init__(self) -> None:
         self.items: list[ItemT] = []
         self.outcome: tuple[ResultT] | MeshError | OSError | None = None
 
 
-class Batches(Generic[ItemT, ResultT]):
+class Batches[ItemT, ResultT]:
     """Runs a function for the items of all waiting callers, one batch at a time, and `pause_s` after the last one.
 
     A batch begins after each of its callers has called, so its result is never older than the call. The callers return

@@ -33,7 +33,7 @@ def reinstall_command(site_packages: Path) -> str:
         url = urlsplit(source)
         if repository := origin.get("vcs_info"):
             source = f"{repository['vcs']}+{source}@{repository['commit_id']}"
-    except (StopIteration, OSError, ValueError, KeyError):
+    except StopIteration, OSError, ValueError, KeyError:
         return ""
     is_gone = url.scheme == "file" and not os.path.exists(unquote(url.path))
     if is_gone or url.path.endswith(".whl") or url.query:  # a query may hold a credential

@@ -18,7 +18,7 @@ from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from traceback import walk_tb
 from types import TracebackType
-from typing import Final, NoReturn, Self, TypeVarTuple
+from typing import Final, NoReturn, Self
 
 import msgspec
 import trio
@@ -39,7 +39,6 @@ FORWARD_S: Final = 1.0, 10.0  # the shortest and the longest time between two re
 
 Tasks = Mapping[str, Callable[[], Awaitable[object]]]  # by their descriptions
 
-_Arguments = TypeVarTuple("_Arguments")
 _Retry = Callable[[], object]
 _Types = tuple[type[Exception], ...]
 
@@ -182,8 +181,8 @@ def is_backing_off(subject: str, task: str) -> bool:
     return record is not None and trio.current_time() < record.retry_at
 
 
-async def retry_on_error(
-    subject: str, task: str, run: Callable[[*_Arguments], Awaitable[object]], *arguments: *_Arguments
+async def retry_on_error[*Arguments](
+    subject: str, task: str, run: Callable[[*Arguments], Awaitable[object]], *arguments: *Arguments
 ) -> None:
     """Call `run` until it returns, with a backoff after each exception."""
     while True:

@@ -32,8 +32,8 @@ def timeout_steps(timeout_s: float, pid: int = 0) -> Iterator[float]:
 
 @contextmanager
 def move_on_unless_starved(
-    timeout_s: float, pid: int = 0, shielded: "trio.CancelScope | None" = None, *, after_s: float = 0.0
-) -> Iterator["trio.CancelScope"]:
+    timeout_s: float, pid: int = 0, shielded: trio.CancelScope | None = None, *, after_s: float = 0.0
+) -> Iterator[trio.CancelScope]:
     """Act like `trio.move_on_after`. The timeout begins `after_s` later, and also cancels the inner `shielded`."""
     import trio  # late: most commands start without Trio
 

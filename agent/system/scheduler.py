@@ -13,7 +13,7 @@ def cpu_wait_s(pid: int) -> float:
     try:
         with open(f"/proc/{pid}/schedstat", "rb", buffering=0) as file:
             return int(file.read().split()[1]) / 1e9
-    except (OSError, ValueError, IndexError):
+    except OSError, ValueError, IndexError:
         return 0.0
 
 

@@ -2,19 +2,16 @@
 
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Hashable
-from typing import Generic, TypeVar
 
 import trio
 
 from mesh.errors import MeshError
 
-ValueT = TypeVar("ValueT")
-
 KEPT_S = 1.0  # long enough for the blocking queries that one change wakes
 KEPT_MAX = 64
 
 
-class Expiring(Generic[ValueT]):
+class Expiring[ValueT]:
     """A bounded map whose values are dropped `kept_s` seconds after their last use.
 
     The values can be large, so they must not wait for the next request to be freed. A system task of the event loop
@@ -68,7 +65,7 @@ class Expiring(Generic[ValueT]):
             self._is_sweeping = False
 
 
-class _Attempt(Generic[ValueT]):
+class _Attempt[ValueT]:
     """Work in progress. If `done` is set and there is no outcome, the request that ran it was cancelled."""
 
     def __init__(self) -> None:
@@ -76,7 +73,7 @@ class _Attempt(Generic[ValueT]):
         self.outcome: tuple[ValueT] | MeshError | None = None
 
 
-class SharedWork(Generic[ValueT]):
+class SharedWork[ValueT]:
     """Results by key. Requests for the same key share one computation, and its result is kept for a second."""
 
     def __init__(self, size_of: Callable[[ValueT], int] = lambda _: 1, size_max: int = KEPT_MAX) -> None:

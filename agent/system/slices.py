@@ -8,11 +8,8 @@ import time
 from collections.abc import Callable, Generator, Iterator
 from contextlib import contextmanager
 from contextvars import ContextVar
-from typing import TypeVar
 
 from agent.system.gate import Gate
-
-ResultT = TypeVar("ResultT")
 
 # A small request needs several rounds of the event loop, and each of them may include slices.
 SLICE_S = 0.002
@@ -46,7 +43,7 @@ def measure_slices() -> Iterator[Cost]:
         _COST.reset(token)
 
 
-async def run_sliced(steps: Generator[None, None, ResultT], *, is_urgent: bool = False) -> ResultT:
+async def run_sliced[ResultT](steps: Generator[None, None, ResultT], *, is_urgent: bool = False) -> ResultT:
     """Run a computation in slices of about 2 ms and return its result. Other tasks run between the slices.
 
     An urgent computation, such as a log entry that later writes wait for, does not queue behind the others.
@@ -75,7 +72,7 @@ async def take_turn() -> None:
     await _GATE.enter()
 
 
-async def in_a_slice(step: Callable[[], ResultT]) -> ResultT:
+async def in_a_slice[ResultT](step: Callable[[], ResultT]) -> ResultT:
     """Call a function that takes a few milliseconds as one slice, and return its result."""
 
     def steps() -> Generator[None, None, ResultT]:

@@ -1,12 +1,9 @@
 """A list of callbacks that supports unsubscribing."""
 
 from collections.abc import Callable
-from typing import Generic, ParamSpec
-
-P = ParamSpec("P")
 
 
-class Subscribers(Generic[P]):
+class Subscribers[**P]:
     """Callbacks that run in the order of subscription. They must not raise or block."""
 
     def __init__(self) -> None:

@@ -15,7 +15,7 @@ from contextlib import closing, suppress
 from functools import lru_cache
 from itertools import count
 from pathlib import Path
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 from jeepney import DBusAddress, HeaderFields, Message, MessageType, message_bus, new_method_call
 from jeepney.auth import BEGIN, make_auth_external
@@ -24,8 +24,6 @@ from jeepney.low_level import Header, calc_msg_size
 from agent.system.init_system import has_systemd
 from agent.system.progress import timeout_steps
 from mesh.errors import Refused
-
-T = TypeVar("T")
 
 PRIVATE_SOCKET: Final = Path("/run/systemd/private")
 SYSTEM_BUS: Final = Path("/run/dbus/system_bus_socket")
@@ -124,7 +122,7 @@ class SystemdBus:
         raise Refused(f"systemd did not respond within {TIMEOUT_S:g} s")
 
 
-def with_systemd(work: Callable[[SystemdBus], T]) -> T:
+def with_systemd[T](work: Callable[[SystemdBus], T]) -> T:
     """Run a function with a new connection, and repeat it if systemd is executing itself again. Raises Refused."""
     deadline = time.monotonic() + TIMEOUT_S
     while True:

@@ -1,11 +1,8 @@
 """A limit on the threads that one kind of work uses."""
 
 from collections.abc import Callable
-from typing import TypeVar
 
 import trio
-
-ResultT = TypeVar("ResultT")
 
 
 class ThreadLimit:
@@ -28,6 +25,6 @@ class ThreadLimit:
             self._limiters.set(limiter)
         return limiter
 
-    async def run(self, compute: Callable[[], ResultT]) -> ResultT:
+    async def run[ResultT](self, compute: Callable[[], ResultT]) -> ResultT:
         """Return the result of `compute`. After a cancellation its thread continues, and keeps its place."""
         return await trio.to_thread.run_sync(compute, abandon_on_cancel=True, limiter=self.limiter)

@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 _POLL_S: Final = 0.25  # far below the time for which a new server waits for its vote
 
 
-async def check_after_join(server: "ServerCluster", config: AgentConfig) -> None:
+async def check_after_join(server: ServerCluster, config: AgentConfig) -> None:
     """Wait for the cluster's state. Raises ConfigError with the list of changes, unless that is empty."""
     while server.store.formats <= PREVIOUS.formats:
         status = server.raft.status

@@ -38,7 +38,7 @@ def recorded_outcome(data_dir: Path) -> Outcome | None:
         outcome = msgspec.json.decode(path.read_bytes(), type=Outcome)
         version, started_at_s = last_start(data_dir / "raft")
         is_outdated = version.partition(".dev")[0] != RELEASE and started_at_s > path.stat().st_mtime
-    except (FileNotFoundError, ValueError):
+    except FileNotFoundError, ValueError:
         return None
     except OSError as error:
         raise ConfigError(f"cannot read {path}: {error.strerror}") from error

@@ -9,7 +9,7 @@ import json
 import re
 import shlex
 from collections.abc import Iterable
-from typing import Final, Literal, TypeAlias, get_args
+from typing import Final, Literal, get_args
 
 from mesh.errors import PermissionDenied
 from mesh.model.acl import Default, Resource, Rule
@@ -28,7 +28,7 @@ _STRENGTH: Final[dict[str, int]] = {"deny": 0, "read": 1, "list": 2, "write": 3}
 _PRECEDENCE: Final = (_STRENGTH["read"], _STRENGTH["list"], _STRENGTH["write"], _STRENGTH["deny"])  # the last wins
 _ACCESSOR: Final = re.compile(r"[0-9a-fA-F]{8}(-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}")
 
-_Merged: TypeAlias = dict[tuple[str, bool], int]  # access level by (name, is_prefix)
+type _Merged = dict[tuple[str, bool], int]  # access level by (name, is_prefix)
 
 
 class _Table:
@@ -114,7 +114,7 @@ class AclAuthorizer:
         return f"AclAuthorizer(accessor={self.accessor!r})"
 
     @property
-    def actual(self) -> "AclAuthorizer":
+    def actual(self) -> AclAuthorizer:
         """The permissions that the token's rules really grant.
 
         In ACL `warn` mode, the authorizer allows almost everything and records each check. These permissions do

@@ -121,7 +121,7 @@ def pending_login(state: str, method: str, client_nonce: str, now_s: float) -> t
         content = base64.urlsafe_b64decode(state[:STATE_LENGTH_MAX].partition(".")[0] + "==")
         pending = msgspec.json.decode(content, type=PendingLogin)
         attempt = pending.attempt(method, client_nonce)
-    except (ValueError, RecursionError, msgspec.DecodeError, InvalidRequest):
+    except ValueError, RecursionError, msgspec.DecodeError, InvalidRequest:
         raise LoginFailed("the state is invalid") from None
     if attempt.state != state:
         raise LoginFailed("the state belongs to another auth method or ClientNonce")

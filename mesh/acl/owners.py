@@ -77,13 +77,13 @@ def covers(pattern: str, name: str) -> bool:
     return is_service(pattern) == is_service(name) and name.startswith(start) and name.endswith(end)
 
 
-def owner_row(table: "AclTable", node: str) -> AclOwner:
+def owner_row(table: AclTable, node: str) -> AclOwner:
     """Return the names of a node, which may be none."""
     row = table.rows.get(("owner", fold(node)))
     return row if isinstance(row, AclOwner) else AclOwner(node=fold(node))
 
 
-def owner_rows(table: "AclTable") -> Iterator[AclOwner]:
+def owner_rows(table: AclTable) -> Iterator[AclOwner]:
     return (row for _, row in table.of_kind("owner") if isinstance(row, AclOwner))
 
 
@@ -151,7 +151,7 @@ def has_site_permission(rights: AclAuthorizer, kind: str, name: str) -> bool:
     return not is_general and actual.allows("service", "write", f"{_SITE_ACL_PREFIX}{kind}/{name}")
 
 
-def delegated_rules(table: "AclTable", scope: GatewayScope, rules: Iterable[Rule]) -> Iterable[Rule] | None:
+def delegated_rules(table: AclTable, scope: GatewayScope, rules: Iterable[Rule]) -> Iterable[Rule] | None:
     """Return the rules of a token that a host has created, or None if the host lacks a name that it stands for.
 
     `rules` are the token's own. A gateway's token gets the host's instead, which its scope then limits.

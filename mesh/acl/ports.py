@@ -46,7 +46,7 @@ class PortUse(NamedTuple):
     is_declared: bool = False
     namespace: str = ""
 
-    def includes(self, other: "PortUse") -> bool:
+    def includes(self, other: PortUse) -> bool:
         """Return whether this port from a registration also accounts for `other`, a port in a sidecar's configuration.
 
         The two must have the same port number, host, namespace and kind of use (such as "listen"). They must also have

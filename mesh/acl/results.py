@@ -6,7 +6,7 @@ the object is reported as not found.
 
 import operator
 from collections.abc import Callable, Mapping
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 from msgspec.structs import replace
 
@@ -69,7 +69,6 @@ from mesh.model.query import (
     ListVirtualNetworks,
     MatchIntentions,
     OrderByDistance,
-    QueryResultT,
     ReadPeer,
     ReadQuery,
     ReadTransaction,
@@ -82,8 +81,6 @@ from mesh.model.transaction import ResultRow, TransactionAnswer
 from mesh.state import queries
 from mesh.state.store import Store
 
-RowT = TypeVar("RowT")
-
 ONLY_SECRETS_HIDDEN: Final = (GetPreparedQuery, ListAcl, ResolvePreparedQuery)
 """The query types for which a changed result is not reported as filtered by ACLs."""
 
@@ -95,7 +92,7 @@ def require_read(rights: AclAuthorizer, query: ReadQuery[object]) -> None:
         require(rights, query)
 
 
-def filter_result(
+def filter_result[QueryResultT](
     store: Store, rights: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT
 ) -> QueryResultT:
     """Return `value`, the result of `query`, without the data that the caller may not read.
@@ -106,15 +103,15 @@ def filter_result(
     return cast(QueryResultT, _SEEN[type(query)](store, rights, query, value))
 
 
-def _keep_visible(rows: tuple[RowT, ...], is_seen: Callable[[RowT], bool]) -> tuple[RowT, ...]:
+def _keep_visible[RowT](rows: tuple[RowT, ...], is_seen: Callable[[RowT], bool]) -> tuple[RowT, ...]:
     kept = tuple([row for row in rows if is_seen(row)])
     return rows if len(kept) == len(rows) else kept
 
 
-def _redact_each(rows: tuple[RowT, ...], shown: Callable[[RowT], RowT]) -> tuple[RowT, ...]:
+def _redact_each[RowT](rows: tuple[RowT, ...], shown: Callable[[RowT], RowT]) -> tuple[RowT, ...]:
     """Apply the redaction function `shown` to each item of `rows`. If no item changes, return `rows` itself."""
     changed = tuple(map(shown, rows))
-    return rows if all(map(operator.is_, changed, rows)) else changed
+    return rows if all(map(operator.is_, changed, rows, strict=False)) else changed
 
 
 # -- the catalog

@@ -172,7 +172,7 @@ class Policy:
 
     def _compile(
         self, rule: SourceRule, service: str, *, default_allow: bool, http: bool, audit: bool
-    ) -> "Verdict | Requests":
+    ) -> Verdict | Requests:
         name = f"{rule.source}=>{service if rule.precedence >= 8 else WILDCARD}"
         if not rule.permissions:
             action = "allow" if rule.action == "allow" else "deny"
@@ -218,7 +218,7 @@ class Policy:
             self.problems += (f"the policies of {service} cannot be compiled, so every caller is denied: {error}",)
             self._by_source, self._by_user, self._otherwise = {}, {}, Verdict(allowed=False, rule="invalid policy")
 
-    def _user_intention(self, caller: ServiceRef) -> "Verdict | Requests":
+    def _user_intention(self, caller: ServiceRef) -> Verdict | Requests:
         """Combine the intentions of a user. `Ann` and `ann` may be two people, so another spelling can only deny."""
         verdicts: list[Verdict] = []
         parts: list[Requests] = []

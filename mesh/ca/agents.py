@@ -188,7 +188,7 @@ def is_signed_by(certificate: x509.Certificate, roots_pem: tuple[str, ...]) -> b
     for pem in roots_pem:
         try:
             certificate.verify_directly_issued_by(x509.load_pem_x509_certificate(pem.encode()))
-        except (InvalidSignature, ValueError, TypeError):
+        except InvalidSignature, ValueError, TypeError:
             continue
         return True
     return False

@@ -159,7 +159,7 @@ def validities_s(text: str) -> tuple[tuple[float, float], ...]:
     """Return the same for each certificate in the text, or nothing if one is malformed."""
     try:
         return tuple(map(validity_s, _blocks(text, "CERTIFICATE")))
-    except (ConfigError, ValueError):
+    except ConfigError, ValueError:
         return ()
 
 

@@ -5,7 +5,7 @@ host corrects that result with what it knows itself, filters it by ACLs, and the
 """
 
 from collections.abc import Iterable, Sized
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import msgspec
 from msgspec.structs import replace
@@ -34,8 +34,6 @@ from mesh.state.catalog import groups_of
 from mesh.state.catalog_lists import tags_among
 from mesh.state.scans import group_of, has_meta, is_selected
 from mesh.state.store import Store
-
-_RowT = TypeVar("_RowT", Node, Service, Check)
 
 _OF_SERVICE: Final = (ListServiceHealth, ListServiceNodes, ListServiceChecks)
 _NO_STATE: Final = Store()  # the ACL filters of these queries need only the rows
@@ -121,7 +119,7 @@ def _own_row(row: ServiceHealth, listed: ServiceHealth | None, host: HostView) -
     return ServiceHealth(_with_indexes(row.node, listed.node), _with_indexes(row.service, listed.service), (*checks,))
 
 
-def _with_indexes(row: _RowT, listed: _RowT | None) -> _RowT:
+def _with_indexes[RowT: (Node, Service, Check)](row: RowT, listed: RowT | None) -> RowT:
     return row if listed is None else replace(row, create_index=listed.create_index, modify_index=listed.modify_index)
 
 

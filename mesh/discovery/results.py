@@ -158,7 +158,7 @@ class Result:
         )
 
     @classmethod
-    def restored(cls, key: bytes, record: Record, now: float, unix_s: float) -> "Result":
+    def restored(cls, key: bytes, record: Record, now: float, unix_s: float) -> Result:
         """Return the result of a previous agent. Raises ProtocolError."""
         query: ReadQuery[object] = _QUERIES.decode(key)
         result = cls(query, record.rows, now)

@@ -201,7 +201,7 @@ def _is_plain_route(resource: _Resource) -> bool:
 
 
 def _are_identical(these: Sequence[object], those: Sequence[object]) -> bool:
-    return len(these) == len(those) and all(map(operator.is_, these, those))
+    return len(these) == len(those) and all(map(operator.is_, these, those, strict=False))
 
 
 def _translate_entry(entry: ConfigEntry, known: _Resource | None, namespaces: Namespaces, moved: set[str]) -> _Resource:

@@ -1,16 +1,12 @@
 """A record of the parts of a configuration that a compilation has read, to know when its result is outdated."""
 
 from collections.abc import Iterator, Mapping
-from typing import TypeVar
 
 from mesh.effective.config import Changes
 from mesh.traffic.effective import EntryKey, TrafficConfig
 
-KeyT = TypeVar("KeyT")
-ValueT = TypeVar("ValueT")
 
-
-class RecordedMapping(Mapping[KeyT, ValueT]):
+class RecordedMapping[KeyT, ValueT](Mapping[KeyT, ValueT]):
     """A view of a mapping that records each key that is looked up, whether or not it exists."""
 
     def __init__(self, values: Mapping[KeyT, ValueT]) -> None:

@@ -17,7 +17,6 @@ Envoy's, and least request in place of round robin.
 """
 
 from collections.abc import Callable, Iterable, Mapping
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -35,9 +34,6 @@ from mesh.traffic.neutral import TargetPolicy
 from mesh.traffic.policy import ENVOY_OUTLIER_DETECTION, Limits, LoadBalancing, OutlierDetection
 from mesh.traffic.ports import Port, policy_at
 from mesh.traffic.resolver import outlier_detection_of, rate_limit_of
-
-ValueT = TypeVar("ValueT")
-SettingsT = TypeVar("SettingsT", bound=Settings)
 
 _ROUND_ROBIN = LoadBalancing("round_robin")
 
@@ -106,7 +102,9 @@ def upstream_config(
         mode = override.mesh_gateway.mode or mode
     values = upstream_values(upstream, service_defaults)
 
-    def converted(convert: Callable[[SettingsT], ValueT], kind: type[SettingsT], field: str, where: str) -> ValueT:
+    def converted[SettingsT: Settings, ValueT](
+        convert: Callable[[SettingsT], ValueT], kind: type[SettingsT], field: str, where: str
+    ) -> ValueT:
         try:
             return convert(kind.decode(Table(values.get(field), where)))
         except ConfigError as error:

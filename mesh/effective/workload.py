@@ -12,7 +12,6 @@ Authorization policies and JWT providers have no precedence: all that select the
 """
 
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
-from typing import TypeVar
 
 import msgspec
 
@@ -36,8 +35,6 @@ from mesh.resources.token_providers import Authentication
 from mesh.traffic.effective import Entries, EntryKey
 from mesh.traffic.entries.defaults import MeshEntry, ProxyDefaults, ServiceDefaults
 from mesh.traffic.sources import Sourced, entry_source
-
-ValueT = TypeVar("ValueT")
 
 MESH_ENTRY: EntryKey = ("mesh", "mesh")
 _LOG_PATHS = {"": "/dev/stdout", "stdout": "/dev/stdout", "stderr": "/dev/stderr", "otlp": "otlp"}
@@ -65,7 +62,7 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
     connections_max: Sourced[int | None]
     namespace: str = DEFAULT_NAMESPACE
     warnings: tuple[str, ...] = ()
-    undeclared: "WorkloadConfig | None" = None
+    undeclared: WorkloadConfig | None = None
     ext_authz: tuple[ExtAuthzProvider, ...] = ()  # the defined providers that `authorization` asks
     metric_overrides: tuple[MetricOverride, ...] = ()  # those of the mesh first, so that more specific ones win
     istio_metrics: bool = False
@@ -80,7 +77,7 @@ class WorkloadConfig(msgspec.Struct, frozen=True):
         of_logs = (output.log.collector for output in self.log_outputs)
         return tuple(dict.fromkeys(filter(None, (self.trace_collector, *of_logs))))
 
-    def limited_by(self, undeclared: "WorkloadConfig") -> "WorkloadConfig":
+    def limited_by(self, undeclared: WorkloadConfig) -> WorkloadConfig:
         """Return these settings with no more egress than `undeclared` allows."""
         if self.undeclared is not None:
             undeclared = self.undeclared.limited_by(undeclared)
@@ -189,7 +186,7 @@ def workload_config(
     namespace = labels.get("namespace") or DEFAULT_NAMESPACE
     general, warnings = entries.get(PROXY_DEFAULTS), list[str]()
 
-    def optional(read: Callable[[Workload], ValueT | None]) -> Sourced[ValueT | None]:
+    def optional[ValueT](read: Callable[[Workload], ValueT | None]) -> Sourced[ValueT | None]:
         return _first(selected, read) or Sourced(None)
 
     inbound = _side_logs(selected, policies.log_providers, "inbound")
@@ -269,7 +266,7 @@ def _without_shadowed_modes(selected: Iterable[Workload]) -> Iterator[Workload]:
             yield one
 
 
-def _first(selected: Iterable[Workload], read: Callable[[Workload], ValueT | None]) -> Sourced[ValueT] | None:
+def _first[ValueT](selected: Iterable[Workload], read: Callable[[Workload], ValueT | None]) -> Sourced[ValueT] | None:
     return next((Sourced(value, one.source) for one in selected if (value := read(one)) is not None), None)
 
 

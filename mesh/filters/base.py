@@ -2,7 +2,7 @@
 
 from abc import ABC, abstractmethod
 from collections.abc import Callable
-from typing import Final, NamedTuple, Protocol, TypeVar, cast
+from typing import Final, NamedTuple, Protocol, cast
 
 from mesh.filters.headers.edits import EditContext, Edits
 from mesh.filters.order import Stage
@@ -85,7 +85,7 @@ class Callouts(Protocol):
     def spiffe_id(self) -> str: ...
     def unix_time(self) -> float: ...
 
-    def client_cert(self, call: "Call") -> Headers:
+    def client_cert(self, call: Call) -> Headers:
         """Return the x-forwarded-client-cert header that the request's target will get, if any."""
 
     def send(
@@ -113,7 +113,6 @@ class BodyHook(Protocol):
 
 Resume = Callable[[], None]
 AskAgent = Callable[[bytes, float, Callable[[bytes], None]], None]  # a request, a timeout, and the answer or b""
-StateT = TypeVar("StateT")
 
 
 class Call:
@@ -130,9 +129,9 @@ class Call:
     awaited_bytes: int = 0  # `wait` starts when this much of the request's body, or its end, has arrived
     awaited_s: float = 0.0  # unless 0, the request fails if that takes longer
     body: bytes = b""  # that part, for `wait`
-    remaining: "tuple[HttpFilter, ...]" = ()  # the filters after the one that waits
+    remaining: tuple[HttpFilter, ...] = ()  # the filters after the one that waits
     # Both run in the reverse order of the filters.
-    header_hooks: "tuple[Callable[[Call, ResponseHead], ResponseHead], ...]" = ()
+    header_hooks: tuple[Callable[[Call, ResponseHead], ResponseHead], ...] = ()
     body_hooks: tuple[BodyHook, ...] = ()
     upstream_host: str = ""  # set before the hooks run
 
@@ -152,7 +151,7 @@ class Call:
         self.forwarded = request
         self.now = now
 
-    def state(self, kind: type[StateT]) -> StateT:
+    def state[StateT](self, kind: type[StateT]) -> StateT:
         """Return a filter's own state of this request, which is created at its first use."""
         states = self._states
         if states is None:
@@ -162,7 +161,7 @@ class Call:
             found = states[kind] = kind()
         return cast(StateT, found)
 
-    def existing_state(self, kind: type[StateT]) -> StateT | None:
+    def existing_state[StateT](self, kind: type[StateT]) -> StateT | None:
         """Return that state without creating it."""
         return None if self._states is None else cast("StateT | None", self._states.get(kind))
 

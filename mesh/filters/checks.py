@@ -29,7 +29,7 @@ class Location:
         self._part = part
         self._name = name
 
-    def inside(self, text: str, name: str | None = None) -> "Location":
+    def inside(self, text: str, name: str | None = None) -> Location:
         """Return the location of a part, or of the header or query parameter `name` in it."""
         part = text if name is None else f"{text} {name!r}"
         return Location(f"{self._text}, {part}", part, name)

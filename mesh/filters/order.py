@@ -7,9 +7,6 @@ route's request header changes and rewrites.
 
 from collections.abc import Mapping, Sequence
 from enum import IntEnum, auto
-from typing import TypeVar
-
-T = TypeVar("T")
 
 
 class Stage(IntEnum):
@@ -63,6 +60,6 @@ class Stage(IntEnum):
     RULE_PROVIDER = auto()
 
 
-def in_order(stages: Mapping[Stage, Sequence[T]]) -> list[T]:
+def in_order[T](stages: Mapping[Stage, Sequence[T]]) -> list[T]:
     """Return the filters of these stages in the order in which a request passes them."""
     return [one for stage in sorted(stages) for one in stages[stage]]

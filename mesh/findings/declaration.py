@@ -24,13 +24,13 @@ class Check(msgspec.Struct, frozen=True, kw_only=True):
     is_advice: bool = False  # a working cluster can have its warnings for years, so they follow those about faults
     notifies: Literal["always", "if strict", "never"] = "always"  # a failure counts as strict
     topic: str = ""  # set if the cause usually affects all agents, so that only one of them notifies
-    effect_of: tuple["Check", ...] = ()  # its findings are dropped while one of these checks fails
+    effect_of: tuple[Check, ...] = ()  # its findings are dropped while one of these checks fails
 
-    def kind(self, code: str, meaning: str, level: Level, *other_levels: Level) -> "FindingKind":
+    def kind(self, code: str, meaning: str, level: Level, *other_levels: Level) -> FindingKind:
         """Declare a problem or a hint."""
         return FindingKind(code=code, check=self, meaning=meaning, levels=(level, *other_levels))
 
-    def passed(self, code: str) -> "FindingKind":
+    def passed(self, code: str) -> FindingKind:
         """Declare the finding that reports no problem."""
         return FindingKind(code=code, check=self, meaning="", levels=("ok",))
 

@@ -305,7 +305,7 @@ def may_manage(rights: AclAuthorizer, document: Document) -> bool:
     """Return whether a resource concerns only the services of a caller without mesh:write."""
     try:
         _require_services(rights.actual, document)
-    except (_NeedsOperator, ConfigError, PermissionDenied):
+    except _NeedsOperator, ConfigError, PermissionDenied:
         return False
     return True
 

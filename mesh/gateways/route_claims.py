@@ -60,7 +60,7 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
         """The claimed traffic, for messages."""
         return f"port {self.tcp_port}" if self.tcp_port else self.host
 
-    def takes_from(self, other: "Claim") -> bool:
+    def takes_from(self, other: Claim) -> bool:
         """Return whether this claim could get requests that belong to another."""
         if ANY_HOST in (self.host, other.host) and not _may_be_same(self.gateway, other.gateway):
             return False

@@ -1,7 +1,6 @@
 """Lamport clocks (Lamport 1978), and the window that deduplicates Serf's events and queries."""
 
 from collections.abc import Hashable, Iterator
-from typing import Generic, TypeVar
 
 import msgspec
 
@@ -11,8 +10,6 @@ LAMPORT_MAX = 2**63
 EVENT_WINDOW = 512
 # The maximum number of distinct events or queries stored per Lamport time.
 _SEEN_PER_TIME_MAX = 64
-
-Seen = TypeVar("Seen", bound=Hashable)
 
 
 class Clocks(msgspec.Struct, frozen=True):
@@ -45,7 +42,7 @@ class LamportClock:
         self._time = min(max(self._time, time + 1), LAMPORT_MAX)
 
 
-class SeenWindow(Generic[Seen]):
+class SeenWindow[Seen: Hashable]:
     """A record of recently received Serf events or queries, used to discard duplicates.
 
     The window covers the last 512 Lamport times. Older messages are treated as duplicates.

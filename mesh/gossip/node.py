@@ -178,7 +178,7 @@ class GossipNode:
         self._timers.schedule(now + self._config.reap_interval_s, self._reap_round)
         self._timers.schedule(now + self._config.reconnect_interval_s, self._reconnect_round)
 
-    def adopt(self, peers: Iterable["GossipNode"], now: float) -> None:
+    def adopt(self, peers: Iterable[GossipNode], now: float) -> None:
         """Add `peers` as established members, without broadcasts or events.
 
         Simulations use this to start with a formed pool instead of simulating every join.

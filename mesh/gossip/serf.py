@@ -112,7 +112,7 @@ class SerfLayer:
         """Return the status of each member by name."""
         return {name: member.status for name, member in self._members.items()}
 
-    def adopt(self, record: NodeRecord, theirs: "SerfLayer") -> None:
+    def adopt(self, record: NodeRecord, theirs: SerfLayer) -> None:
         """Add the member in `record` as alive without reporting an event, to set up a simulation.
 
         `theirs` is that member's own SerfLayer, from which its tags are copied.

@@ -184,5 +184,5 @@ def retry_after_s(value: str, unix_s: float) -> float:
     try:
         date = parsedate_tz(value)
         return 0.0 if date is None else max(0.0, float(mktime_tz(date)) - unix_s)
-    except (ValueError, OverflowError, IndexError):
+    except ValueError, OverflowError, IndexError:
         return 0.0

@@ -103,13 +103,13 @@ class RequestHead:
         self.is_unchecked = False
         self.sent_path = b""
 
-    def with_headers(self, headers: Headers) -> "RequestHead":
+    def with_headers(self, headers: Headers) -> RequestHead:
         """Return a copy with different headers."""
         head = self.copy()
         head.headers = headers
         return head
 
-    def copy(self) -> "RequestHead":
+    def copy(self) -> RequestHead:
         """Return a copy that the caller can modify. The verified JWT claims are not copied."""
         head = RequestHead(
             self.method,
@@ -195,13 +195,13 @@ class ResponseHead:
         self.spelling = b""
         self.hop_lines: tuple[bytes, ...] = ()
 
-    def with_headers(self, headers: Headers) -> "ResponseHead":
+    def with_headers(self, headers: Headers) -> ResponseHead:
         """Return a copy with different headers."""
         head = self.copy()
         head.headers = headers
         return head
 
-    def copy(self) -> "ResponseHead":
+    def copy(self) -> ResponseHead:
         """Return a copy that the caller can modify."""
         head = ResponseHead(
             self.status, self.headers, self.content_length, self.reason, keep_alive=self.keep_alive,

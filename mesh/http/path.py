@@ -124,5 +124,5 @@ def normalize_rule(value: str) -> str:
         return value  # it matches no request; resolving it would turn `/a/..;/*` into `/*`
     try:
         return normalize_path(value.encode()).decode()
-    except (ProtocolError, UnicodeError):
+    except ProtocolError, UnicodeError:
         return value

@@ -6,7 +6,7 @@ lines can be validated more strictly than llhttp does.
 """
 
 from abc import ABC, abstractmethod
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import httptools
 
@@ -47,10 +47,7 @@ class InvalidMessage(Exception):
         self.rejected = Rejected(status, reason, location, too_large=too_large)
 
 
-Parser = TypeVar("Parser", httptools.HttpRequestParser, httptools.HttpResponseParser)
-
-
-class Receiver(ABC, Generic[Parser]):
+class Receiver[Parser: (httptools.HttpRequestParser, httptools.HttpResponseParser)](ABC):
     """The base class of the request and response parsers. Subclasses parse heads in `_receive_head`."""
 
     __slots__ = ("_chunks", "_events", "_head_bytes", "_in_head", "_parser", "_raw", "_remaining", "closed",

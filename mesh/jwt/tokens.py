@@ -96,7 +96,7 @@ def _object(segment: bytes, what: str) -> dict[str, object]:
     data = _decode_segment(segment, what)
     try:
         found = msgspec.json.decode(data)
-    except (msgspec.DecodeError, RecursionError, UnicodeError):
+    except msgspec.DecodeError, RecursionError, UnicodeError:
         found = None
     if not isinstance(found, dict):
         raise InvalidJwt(f"Jwt {what} is an invalid JSON")

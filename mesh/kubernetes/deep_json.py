@@ -1,18 +1,16 @@
 """Decoding of objects of any depth. Kubernetes accepts more levels in a free-form field than Python can decode."""
 
 import re
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
-
-T = TypeVar("T")
 
 DEPTH_MAX: Final = 128  # more than Mesh accepts, so that an object that was cut is rejected
 
 _TOKEN: Final = re.compile(rb'"(?:[^"\\]++|\\.)*+"|[][{}]')
 
 
-def decoded_to_depth(data: bytes | msgspec.Raw, as_type: type[T]) -> T:
+def decoded_to_depth[T](data: bytes | msgspec.Raw, as_type: type[T]) -> T:
     """Decode JSON. If it is too deep, everything below DEPTH_MAX becomes null."""
     try:
         return msgspec.json.decode(data, type=as_type)

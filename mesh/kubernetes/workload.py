@@ -133,7 +133,7 @@ class Assignment(msgspec.Struct, frozen=True, kw_only=True):
     @classmethod
     def of(
         cls, enrollments: tuple[Enrollment, ...], node_ports: tuple[NodePort, ...] = (), undecided: tuple[str, ...] = ()
-    ) -> "Assignment":
+    ) -> Assignment:
         """Return the assignment of these enrollments, with its version."""
         parts = *enrollments, *node_ports, *undecided
         fields = msgspec.to_builtins(parts, str_keys=True)  # the encoder cannot sort port numbers

@@ -78,7 +78,7 @@ class Field:
     def __bool__(self) -> bool:
         return self.value is not None
 
-    def __getitem__(self, name: str) -> "Field":
+    def __getitem__(self, name: str) -> Field:
         """Return a member of this object, and mark it as read."""
         return self._child(name, self._mapping().get(name))
 
@@ -87,17 +87,17 @@ class Field:
         """The position in the input."""
         return self._locate(self.keys)
 
-    def items(self) -> list["Field"]:
+    def items(self) -> list[Field]:
         """Return the items of this list."""
         if not isinstance(self.value, list | None):
             raise Unconvertible(self, "the value must be a list")
         return [self._child(number, item) for number, item in enumerate(self.value or ())]
 
-    def members(self) -> dict[str, "Field"]:
+    def members(self) -> dict[str, Field]:
         """Return all members of this object, and mark them as read."""
         return {name: self[name] for name in self._mapping()}
 
-    def required(self) -> "Field":
+    def required(self) -> Field:
         """Return this field if it is set."""
         if self.value in (None, ""):
             raise Unconvertible(self, "the field is required")
@@ -135,7 +135,7 @@ class Field:
         self._read[self.keys] = True
         return self.value
 
-    def unread(self) -> Iterator["Field"]:
+    def unread(self) -> Iterator[Field]:
         """Yield the outermost fields below this one that are set and were never read."""
         if self._read.get(self.keys) or not isinstance(self.value, dict | list):
             return
@@ -151,7 +151,7 @@ class Field:
             raise Unconvertible(self, "the value must be an object")
         return self.value or {}
 
-    def _child(self, key: str | int, value: object) -> "Field":
+    def _child(self, key: str | int, value: object) -> Field:
         keys = (*self.keys, key)
         self._read.setdefault(keys, False)
         return Field(value, self._locate, keys, self._read)

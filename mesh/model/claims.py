@@ -30,7 +30,7 @@ class VerifiedClaims(_Values):
         super().__init__(pair for read in readers for pair in read(tested))
         self.readers = readers
 
-    def over(self, earlier: _Values) -> "VerifiedClaims":
+    def over(self, earlier: _Values) -> VerifiedClaims:
         """Return these claims together with those that the request already has."""
         if not isinstance(earlier, VerifiedClaims):
             return self
@@ -71,7 +71,7 @@ def is_claim_name(name: str) -> bool:
         return False
     try:
         parts = msgspec.json.decode(name.removeprefix(_MARK), type=list[str])
-    except (msgspec.DecodeError, UnicodeError):
+    except msgspec.DecodeError, UnicodeError:
         return False
     return bool(parts) and name == claim_name(*parts)
 

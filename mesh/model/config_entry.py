@@ -45,6 +45,6 @@ class ConfigEntry(msgspec.Struct, frozen=True, dict=True):
         """The entry's rank where the oldest entry wins: local entries first, then the primary's in their own order."""
         return self.primary_create_index, self.create_index
 
-    def as_replicated(self) -> "ConfigEntry":
+    def as_replicated(self) -> ConfigEntry:
         """Return an entry of the primary datacenter with the mark that it has in a secondary."""
         return replace(self, primary_create_index=self.create_index)

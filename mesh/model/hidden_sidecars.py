@@ -11,8 +11,6 @@ two kinds of query differ:
   must still show a failing sidecar. The name is also listed if another instance has a sidecar from its operator.
 """
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from mesh.model.catalog import SIDECAR_KIND, Service, ServiceNode
@@ -21,8 +19,6 @@ from mesh.model.discovered import AUTO_SIDECAR_KEY
 from mesh.model.kubernetes_services import POD_KEY
 from mesh.model.workload_identity import SERVICE_ACCOUNT_KEY
 from mesh.proxy_settings import ProxySettings
-
-_RowT = TypeVar("_RowT", ServiceNode, ServiceHealth)
 
 
 def is_hidden(service: Service) -> bool:
@@ -34,6 +30,6 @@ def is_hidden(service: Service) -> bool:
     return is_in_pod or AUTO_SIDECAR_KEY in service.meta or settings.host_workload or settings.hide_from_discovery
 
 
-def discovered_row(row: _RowT) -> _RowT:
+def discovered_row[RowT: (ServiceNode, ServiceHealth)](row: RowT) -> RowT:
     """Return an instance as a query for its own name shows it."""
     return replace(row, service=replace(row.service, tags=(), meta={})) if is_hidden(row.service) else row

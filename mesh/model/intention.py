@@ -112,7 +112,7 @@ class Intention(msgspec.Struct, frozen=True):
         """The L7 permissions that the user wrote, without the extra one that stores the config entry's JWT rule."""
         return self.permissions if self.asked_token is None else self.permissions[1:]
 
-    def asking(self, token: object) -> "Intention":
+    def asking(self, token: object) -> Intention:
         """Return a copy of the intention with its config entry's JWT requirement set to `token` (None for none)."""
         first = ({"JWT": token},) if token else ()
         return replace(self, permissions=(*first, *self.own_permissions))

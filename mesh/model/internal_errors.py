@@ -1,7 +1,7 @@
 """The reports of unexpected exceptions that a process has survived. `agent.system.error_isolation` creates them."""
 
 from contextlib import AbstractContextManager, suppress
-from typing import Annotated, Final, Literal, TypeAlias
+from typing import Annotated, Final, Literal
 
 import msgspec
 from msgspec import Meta
@@ -12,7 +12,7 @@ TEXT_CHARACTERS_MAX: Final = 512
 
 Process = Literal["agent", "mesh-workloads", "cni", "controller"]
 # The context in which a loop handles one item. A driver passes one that suppresses and reports an exception.
-Isolation: TypeAlias = AbstractContextManager[object, bool]
+type Isolation = AbstractContextManager[object, bool]
 
 _Text = Annotated[str, Meta(max_length=TEXT_CHARACTERS_MAX)]
 

@@ -22,7 +22,7 @@ SET_PROGRAM_BYTES_MAX = 16 * 1024 * 1024  # of a PatternSet
 
 
 @functools.cache
-def _options(program_bytes_max: int) -> "re2.Options":
+def _options(program_bytes_max: int) -> re2.Options:
     import re2
 
     options = re2.Options()

@@ -3,7 +3,7 @@
 import re
 from collections.abc import Callable
 from functools import lru_cache
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 from msgspec.structs import replace
@@ -20,8 +20,6 @@ _PIECE = re.compile(
     r"\$\$\{|\$\{\s*(?:(name\.full|name\.prefix|name\.suffix|agent\.segment)|match\(\s*(\d{1,4})\s*\))\s*\}|\$\{",
     re.ASCII,
 )
-
-ValueT = TypeVar("ValueT")
 
 
 class FailoverTarget(msgspec.Struct, frozen=True):
@@ -180,7 +178,7 @@ def _pattern(text: str) -> Pattern:
         raise Refused(f"Bad Regexp: {error}", code=Code.INVALID_TEMPLATE) from None
 
 
-def _with_texts(value: ValueT, change: Callable[[str], str]) -> ValueT:
+def _with_texts[ValueT](value: ValueT, change: Callable[[str], str]) -> ValueT:
     """Apply `change` to every string in a nested value, except field names and map keys."""
     changed: object = value
     match value:

@@ -1,7 +1,7 @@
 """The read queries on the replicated state. Each query is a struct, so it can be sent to a server over RPC."""
 
 from collections.abc import Sequence
-from typing import Generic, Literal, TypeVar, cast
+from typing import Literal, cast
 
 import msgspec
 
@@ -23,13 +23,10 @@ from mesh.model.transaction import Operation, TransactionAnswer
 from mesh.model.users import UserLogin
 from mesh.wire import Codec
 
-QueryResultT = TypeVar("QueryResultT")
-QueryResultT_co = TypeVar("QueryResultT_co", covariant=True)
-
 Consistency = Literal["default", "consistent", "stale"]
 
 
-class ReadQuery(msgspec.Struct, Generic[QueryResultT_co], frozen=True):
+class ReadQuery[QueryResultT_co](msgspec.Struct, frozen=True):
     """The base class of read queries. Its type parameter is the type of the query's result."""
 
 
@@ -372,7 +369,7 @@ class ReadPeer(ReadQuery[object], frozen=True, tag=True):
     query: CatalogQuery
 
 
-def of_peer(peer: str, query: ReadQuery[QueryResultT]) -> ReadQuery[QueryResultT]:
+def of_peer[QueryResultT](peer: str, query: ReadQuery[QueryResultT]) -> ReadQuery[QueryResultT]:
     """Return a catalog query for a peer's services, or the query itself if `peer` is empty."""
     return cast(ReadQuery[QueryResultT], ReadPeer(peer, cast(CatalogQuery, query))) if peer else query
 
@@ -472,7 +469,7 @@ _RESULT_CODECS: dict[type[object], Codec[object]] = {
 _ADDRESSED_SERVICES: Codec[tuple[AddressedService, ...]] = Codec(tuple[AddressedService, ...])
 
 
-def result_codec(query: ReadQuery[QueryResultT]) -> Codec[QueryResultT]:
+def result_codec[QueryResultT](query: ReadQuery[QueryResultT]) -> Codec[QueryResultT]:
     """Return the codec for sending the query's result over RPC."""
     if isinstance(query, ReadPeer):
         return cast(Codec[QueryResultT], _RESULT_CODECS[type(query.query)])
@@ -518,7 +515,7 @@ class ReadMeta(msgspec.Struct, frozen=True):
     applied_index: int = 0
 
 
-class IndexedResult(msgspec.Struct, Generic[QueryResultT], frozen=True):
+class IndexedResult[QueryResultT](msgspec.Struct, frozen=True):
     """The result of a read, with its index and staleness."""
 
     value: QueryResultT

@@ -43,7 +43,7 @@ class Replica(msgspec.Struct, frozen=True):
     order: tuple[str, ...] = ()
     digest: bytes = b""
 
-    def with_digest(self) -> "Replica":
+    def with_digest(self) -> Replica:
         """Return the replica with a hash of its contents, by which two datacenters compare their entries."""
         return replace(self, digest=hashlib.blake2b(canonical(self), digest_size=DIGEST_BYTES).digest())
 

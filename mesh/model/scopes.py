@@ -97,7 +97,7 @@ def scopes_of(entry: ConfigEntry) -> frozenset[str]:
     if known is None:
         try:
             known = frozenset(_scopes(entry))
-        except (_UnexpectedType, msgspec.ValidationError):
+        except _UnexpectedType, msgspec.ValidationError:
             known = frozenset((MESH_WIDE,))
         entry.__dict__["scopes"] = known
     return known

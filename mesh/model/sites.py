@@ -31,6 +31,6 @@ def referenced_name(resource: ConfigEntry | None, *path: str | int) -> str:
     try:
         for step in (*path, "name"):
             value = value[step]
-    except (LookupError, TypeError):
+    except LookupError, TypeError:
         return ""
     return fold(str(value))

@@ -6,17 +6,14 @@ The core does not read a clock. Its driver runs steps until a time slice is used
 from bisect import bisect_right
 from collections.abc import Callable, Generator, Iterator, Sequence
 from itertools import chain
-from typing import Any, TypeAlias, TypeVar
+from typing import Any
 
 from mesh.model.check import NodeHealth, ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.kv import KvEntry
 from mesh.model.transaction import ResultRow
 
-ResultT = TypeVar("ResultT")
-RowT = TypeVar("RowT")
-
-Sliced: TypeAlias = Generator[None, None, ResultT]
+type Sliced[ResultT] = Generator[None, None, ResultT]
 
 STEP_ROWS = 256  # small rows per step; converting them to JSON, the costliest use, takes about 1 ms
 _ROW_BYTES = 2048  # a KV value of this size costs as much as a small row
@@ -32,7 +29,7 @@ _WEIGHTS: dict[type, Callable[[Any], int]] = {
 }
 
 
-def run_to_end(steps: Sliced[ResultT]) -> ResultT:
+def run_to_end[ResultT](steps: Sliced[ResultT]) -> ResultT:
     """Run all remaining steps without a pause, and return the result."""
     try:
         while True:
@@ -50,7 +47,7 @@ def fits_one_step(rows: Sequence[object]) -> bool:
     return weight is None or sum(map(weight, rows)) <= STEP_ROWS
 
 
-def batches(rows: Sequence[RowT], start: int = 0) -> Iterator[Sequence[RowT]]:
+def batches[RowT](rows: Sequence[RowT], start: int = 0) -> Iterator[Sequence[RowT]]:
     """Split rows of one type, from position `start`, into batches that each take one step to process."""
     weight = _WEIGHTS.get(type(rows[0])) if rows else None
     while start < len(rows):
@@ -66,7 +63,7 @@ def batches(rows: Sequence[RowT], start: int = 0) -> Iterator[Sequence[RowT]]:
         start += len(batch)
 
 
-def visit_in_steps(rows: Sequence[RowT], visit: Callable[[RowT], object]) -> Sliced[None]:
+def visit_in_steps[RowT](rows: Sequence[RowT], visit: Callable[[RowT], object]) -> Sliced[None]:
     """Call `visit` with each row, in steps."""
     for batch in batches(rows):
         for row in batch:
@@ -74,7 +71,7 @@ def visit_in_steps(rows: Sequence[RowT], visit: Callable[[RowT], object]) -> Sli
         yield
 
 
-def map_in_steps(rows: Sequence[RowT], convert: Callable[[RowT], ResultT]) -> Sliced[list[ResultT]]:
+def map_in_steps[RowT, ResultT](rows: Sequence[RowT], convert: Callable[[RowT], ResultT]) -> Sliced[list[ResultT]]:
     """Return the result of `convert` for each row, in steps."""
     results: list[ResultT] = []
     for batch in batches(rows):
@@ -83,7 +80,7 @@ def map_in_steps(rows: Sequence[RowT], convert: Callable[[RowT], ResultT]) -> Sl
     return results
 
 
-def filter_in_steps(rows: Sequence[RowT], is_wanted: Callable[[RowT], object]) -> Sliced[list[RowT]]:
+def filter_in_steps[RowT](rows: Sequence[RowT], is_wanted: Callable[[RowT], object]) -> Sliced[list[RowT]]:
     """Return the rows for which `is_wanted` is true, in steps."""
     results: list[RowT] = []
     for batch in batches(rows):
@@ -92,7 +89,7 @@ def filter_in_steps(rows: Sequence[RowT], is_wanted: Callable[[RowT], object]) -
     return results
 
 
-def sort_in_steps(rows: Sequence[RowT], keys: Sequence[Any]) -> Sliced[list[RowT]]:
+def sort_in_steps[RowT](rows: Sequence[RowT], keys: Sequence[Any]) -> Sliced[list[RowT]]:
     """Sort rows by their keys, in steps. `keys[n]` is the key of `rows[n]`. Rows with equal keys keep their order.
 
     The positions are split into ranges at sampled keys, and each range is sorted in one step.

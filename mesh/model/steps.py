@@ -5,16 +5,15 @@ raises an exception, the exception is thrown into the generator.
 """
 
 from collections.abc import Generator
-from typing import TypeAlias, TypeVar, cast
+from typing import cast
 
 from mesh.errors import MeshError
-from mesh.model.query import QueryResultT, QueryResultT_co, ReadQuery
+from mesh.model.query import ReadQuery
 
-ResultT = TypeVar("ResultT")
-Steps: TypeAlias = Generator[ReadQuery[object], object, ResultT]
+type Steps[ResultT] = Generator[ReadQuery[object], object, ResultT]
 
 
-class NonLocalQuery(ReadQuery[QueryResultT_co], frozen=True):
+class NonLocalQuery[QueryResultT_co](ReadQuery[QueryResultT_co], frozen=True):
     """The base class of queries that need more than the local state, such as a remote datacenter or a recursor."""
 
 
@@ -29,12 +28,12 @@ class RemoteQuery(NonLocalQuery[object], frozen=True):
     query: ReadQuery[object]
 
 
-def yield_query(query: ReadQuery[QueryResultT]) -> Steps[QueryResultT]:
+def yield_query[QueryResultT](query: ReadQuery[QueryResultT]) -> Steps[QueryResultT]:
     """Yield one query and return its typed result: `rows = yield from ask(ListNodes())`."""
     return cast(QueryResultT, (yield cast(ReadQuery[object], query)))
 
 
-def in_datacenter(datacenter: str, steps: Steps[ResultT]) -> Steps[ResultT]:
+def in_datacenter[ResultT](datacenter: str, steps: Steps[ResultT]) -> Steps[ResultT]:
     """Wrap the query generator `steps` so that its queries run in the remote `datacenter`.
 
     A query that is already addressed to a datacenter is passed on unchanged.

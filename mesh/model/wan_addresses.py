@@ -1,6 +1,6 @@
 """Translation of a remote datacenter's catalog results to WAN addresses (`translate_wan_addrs`)."""
 
-from typing import TypeVar, cast
+from typing import cast
 
 from msgspec.structs import replace
 
@@ -9,10 +9,8 @@ from mesh.model.check import NodeHealth, ServiceHealth
 
 WAN: str = "wan"  # the key in tagged addresses
 
-ResultT = TypeVar("ResultT")
 
-
-def by_wan_addresses(answer: ResultT) -> ResultT:
+def by_wan_addresses[ResultT](answer: ResultT) -> ResultT:
     """Replace the address of each node and service in a result with its `wan` tagged address, if it has one."""
     return cast(ResultT, _translate(answer))
 

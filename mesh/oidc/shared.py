@@ -31,7 +31,7 @@ class Logouts(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
             len(self.started_s) == USER_LOGOUTS_MAX and started_s < self.started_s[0]
         )
 
-    def merged(self, other: "Logouts | None") -> "Logouts":
+    def merged(self, other: Logouts | None) -> Logouts:
         """Return the logouts of both records of a user."""
         if other is None:
             return self

@@ -13,7 +13,7 @@ like a TCP health check. A server that then closes it has had room to read it. C
 each of their rare requests has a connection of its own.
 """
 
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from mesh.proxy.pool import LOCAL_IDLE_TIMEOUT_S
 
@@ -21,10 +21,8 @@ HOLD_S: Final = 0.025
 HOLD_PAUSE_S: Final = 0.5  # after a hold without evidence, which may have blocked the server
 PROBE_PAUSE_S: Final = 60.0  # after a probe that failed or did not help
 
-C = TypeVar("C")
 
-
-class AcceptGuard(Generic[C]):
+class AcceptGuard[C]:
     """The evidence about one endpoint. `held` is the connection that awaits evidence."""
 
     __slots__ = ("_holds_from", "_is_probed", "_probes_from", "_responded_at", "held")

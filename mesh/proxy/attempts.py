@@ -141,7 +141,7 @@ class UpstreamAttempt(Attempt):
 
     @property
     @abstractmethod
-    def parent(self) -> "UpstreamRequest":
+    def parent(self) -> UpstreamRequest:
         """Return the request that the attempt belongs to."""
 
     @property
@@ -444,7 +444,7 @@ class UpstreamRequest(UpstreamAttempt):
         self.trailers: Headers = ()
 
     @property
-    def parent(self) -> "UpstreamRequest":
+    def parent(self) -> UpstreamRequest:
         return self
 
     @property
@@ -456,7 +456,7 @@ class UpstreamRequest(UpstreamAttempt):
         """Return whether exhausted retries are reported. They are not if no retries were configured."""
         return self.rules is not SAFE_RULES
 
-    def further_tries(self) -> "RetryAttempts":
+    def further_tries(self) -> RetryAttempts:
         """Return the retry state, creating it on first use."""
         if self.retry_state is None:
             self.retry_state = RetryAttempts(self)

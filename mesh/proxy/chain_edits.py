@@ -5,7 +5,6 @@ which lets validation and compilation skip them.
 """
 
 from collections.abc import Iterable, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -13,7 +12,6 @@ from mesh.proxy.sidecar_config import ChainEdit, FilterChain, HostEdit, Run, Sid
 from mesh.traffic.route import VirtualHost
 from mesh.traffic.sequences import former_positions
 
-_Item = TypeVar("_Item")
 _ChainKey = tuple[str, int, str]  # the listener's address and port, and the chain's name
 
 
@@ -59,9 +57,9 @@ def _with_chains(sidecar: SidecarConfig, chains: dict[_ChainKey, FilterChain]) -
     return replace(sidecar, gateway=tuple(listeners))
 
 
-def _runs(positions: list[int], items: Sequence[_Item]) -> tuple[Run | _Item, ...]:
+def _runs[Item](positions: list[int], items: Sequence[Item]) -> tuple[Run | Item, ...]:
     """Return the items, with those that have a former position replaced by runs of positions."""
-    parts: list[Run | _Item] = []
+    parts: list[Run | Item] = []
     start = stop = 0
     for at, position in enumerate(positions):
         if position == stop:
@@ -79,8 +77,8 @@ def _runs(positions: list[int], items: Sequence[_Item]) -> tuple[Run | _Item, ..
     return tuple(parts)
 
 
-def _expand_parts(before: Sequence[_Item], parts: Sequence[Run | _Item]) -> tuple[_Item, ...]:
-    items: list[_Item] = []
+def _expand_parts[Item](before: Sequence[Item], parts: Sequence[Run | Item]) -> tuple[Item, ...]:
+    items: list[Item] = []
     for part in parts:
         if isinstance(part, tuple):
             items.extend(before[part[0] : part[1]])

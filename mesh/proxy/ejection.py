@@ -96,7 +96,7 @@ class Peers:
                 has_changed = one.recall(now, is_overloaded=is_overloaded) or has_changed
         return has_changed
 
-    def is_strained(self, now: float, within_s: float, without: "Health | None" = None) -> bool:
+    def is_strained(self, now: float, within_s: float, without: Health | None = None) -> bool:
         """Return whether the serving members cannot take more calls, since each has recently failed or slowed down."""
         is_strained = False
         for one in self.members:
@@ -106,11 +106,11 @@ class Peers:
                 is_strained = True
         return is_strained
 
-    def is_overloaded(self, now: float, without: "Health | None" = None) -> bool:
+    def is_overloaded(self, now: float, without: Health | None = None) -> bool:
         """Return whether calls pile up at a member. All would stall if it got those of a failing one too."""
         return any(one is not without and now < one.overloaded_until for one in self.members)
 
-    def set_yielding(self, health: "Health | None", count: int) -> None:
+    def set_yielding(self, health: Health | None, count: int) -> None:
         """Make the balancer prefer the peers of this endpoint, in place of the previous one's."""
         if self.yielding is not None:
             self.yielding.yields = False
@@ -118,7 +118,7 @@ class Peers:
             health.yields = True
         self.yielding, self.yielded = health, float(count)
 
-    def progressed(self, health: "Health", calls: float) -> None:
+    def progressed(self, health: Health, calls: float) -> None:
         """Count an endpoint's calls toward the end of another's yielding."""
         if self.yielding is not None and self.yielding is not health:
             self.yielded -= calls
@@ -139,7 +139,7 @@ class Health(Load):
         "is_stopping", "key", "peers", "record",
     )  # fmt: skip
 
-    def __init__(self, ejector: "Ejector", key: str) -> None:
+    def __init__(self, ejector: Ejector, key: str) -> None:
         super().__init__()
         self.key = key
         self.gate = Gate()

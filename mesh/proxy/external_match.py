@@ -3,14 +3,13 @@
 import re
 from collections.abc import Callable, Iterable
 from ipaddress import IPv4Network, IPv6Network, ip_address, ip_network
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from mesh.client_hello import WIRE_BYTES_MAX
 from mesh.model.host_workloads import UNIT_ADDRESS
 from mesh.proxy.sidecar_config import ExternalMatch
 from mesh.traffic.external_hosts import canonical_host, wildcards_over
 
-ItemT = TypeVar("ItemT")
 ResolvesTo = Callable[[str, str], bool]  # whether a host name has an IP address
 
 HTTP2_CLIENT: Final = "(HTTP/2)"  # in place of a name: such a client may wait for the server before it names a host
@@ -57,7 +56,7 @@ def is_ip_address(text: str) -> bool:
     return True
 
 
-class PortHosts(Generic[ItemT]):
+class PortHosts[ItemT]:
     """The external hosts that share a port, each with its item. Of two that match equally well, the first wins."""
 
     def __init__(self, hosts: Iterable[tuple[ExternalMatch, ItemT]]) -> None:
@@ -138,7 +137,7 @@ def is_any_of(hosts: tuple[tuple[str, int], ...], address: str, port: int, resol
     return any(known == port and (name == address or resolves_to(name, address)) for name, known in hosts)
 
 
-def may_stay_outside(
+def may_stay_outside[ItemT](
     to: tuple[str, int],
     name: str,
     hosts: PortHosts[ItemT] | None,

@@ -12,7 +12,7 @@ endpoints for the calls after it.
 """
 
 from collections.abc import Callable, Sequence
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from mesh.proxy.balancing import Balancer, Candidate
 
@@ -46,15 +46,13 @@ class _Balanced(Standby, Candidate, Protocol):
     def preference(self) -> int: ...
 
 
-S = TypeVar("S", bound=Standby)
-B = TypeVar("B", bound=_Balanced)
-
-
 def _preference(endpoint: _Balanced) -> int:
     return endpoint.preference
 
 
-def choose(balancer: Balancer[B], now: float, request_hash: int | None, tried: Sequence[object]) -> B | None:
+def choose[B: _Balanced](
+    balancer: Balancer[B], now: float, request_hash: int | None, tried: Sequence[object]
+) -> B | None:
     """Return the endpoint for an attempt, or None if all have been tried."""
     endpoint = None if tried else balancer.choose(now, request_hash)
     # Panic mode would spread requests over the ejected endpoints of all clusters, whose links may be cut.
@@ -70,7 +68,7 @@ def spare_attempts(levels: int) -> int:
     return min(SPARE_ATTEMPTS_MAX, ATTEMPTS_PER_LEVEL * levels)
 
 
-def next_candidates(
+def next_candidates[S: Standby](
     levels: Sequence[Sequence[S]], tried: Sequence[object], preference: Callable[[S], int] | None = None
 ) -> tuple[int, list[S]]:
     """Return the level and the equally good endpoints for a request's next attempt. The list is empty if none is left.

@@ -71,7 +71,7 @@ class Peer:
 
     __slots__ = ("forwarded", "headers", "is_trusted", "origin")
 
-    def __init__(self, forwarded: "ForwardedHeaders", address: str, balancer: str = "") -> None:
+    def __init__(self, forwarded: ForwardedHeaders, address: str, balancer: str = "") -> None:
         address = canonical_address(address) or address
         self.forwarded = forwarded
         self.origin = Origin(address, address, balancer)

@@ -40,7 +40,7 @@ class Turn(Protocol):
     def end(self, at: int) -> None: ...
 
 
-def no_rows(_name: str) -> "Row | None":
+def no_rows(_name: str) -> Row | None:
     """Return no shared row, so that each worker applies its own limits."""
     return None
 
@@ -65,7 +65,7 @@ class HostCounts:
         """Return the number of rows that this worker holds."""
         return len(self._held)
 
-    def row(self, name: str) -> "Row | None":
+    def row(self, name: str) -> Row | None:
         """Return the row with this name, creating it if needed.
 
         Return None if the table is full. Each worker then applies that limit separately.

@@ -103,7 +103,7 @@ class Target(AttemptTarget, Protocol):
 
     @property
     def name(self) -> str: ...
-    def acquire(self, attempt: Attempt, exchange: "Exchange") -> None:
+    def acquire(self, attempt: Attempt, exchange: Exchange) -> None:
         """Find a channel. Call `channel_ready`, `connect_failed` or `refused` on the attempt, now or later."""
 
 
@@ -121,19 +121,19 @@ class Dispatcher(Protocol):
     def unix_time(self) -> float:
         """Return the Unix time in seconds."""
 
-    def copy(self, exchange: "Exchange") -> None:
+    def copy(self, exchange: Exchange) -> None:
         """Start the route's mirrors for a request that is about to be sent."""
 
-    def finished(self, exchange: "Exchange") -> None:
+    def finished(self, exchange: Exchange) -> None:
         """Record the end of the exchange. Called exactly once."""
 
 
 class Forwarder(Protocol):
     """The hooks of a route that forwards as nginx does. Each returns True if it has taken over the exchange."""
 
-    def holds_request(self, exchange: "Exchange") -> bool: ...
-    def replaces_response(self, exchange: "Exchange", head: ResponseHead, body: bytes, *, ended: bool) -> bool: ...
-    def replaces_reply(self, exchange: "Exchange", reply: Reply) -> bool: ...
+    def holds_request(self, exchange: Exchange) -> bool: ...
+    def replaces_response(self, exchange: Exchange, head: ResponseHead, body: bytes, *, ended: bool) -> bool: ...
+    def replaces_reply(self, exchange: Exchange, reply: Reply) -> bool: ...
 
 
 class BufferedBody(Protocol):
@@ -175,7 +175,7 @@ class Plan:
         retry: RetryRules = SAFE_RULES,
         request_timeout_s: float = 0.0,
         idle_s: float = 0.0,
-        dress: "ResponseFilter | None" = None,
+        dress: ResponseFilter | None = None,
         answer: Reply | None = None,
         delay_s: float = 0.0,
         until_head: bool = False,
@@ -214,7 +214,7 @@ class Plan:
         self.idle_s = seconds or _NEVER
         self.idle_is_default = False
 
-    def copy(self) -> "Plan":
+    def copy(self) -> Plan:
         """Return a copy, which may be modified until it is shared."""
         copied = Plan(
             self.target, route=self.route, chosen=self.chosen, retry=self.retry,
@@ -380,7 +380,7 @@ class Exchange(UpstreamRequest):
             self._retain(body)
         self._schedule(self.started_at)
 
-    def resume(self, decided: "Exchange") -> None:
+    def resume(self, decided: Exchange) -> None:
         """Continue after a filter has waited. `decided` has not begun, and has the result of the remaining filters."""
         self._work = None
         self._set_state(ROUTED)

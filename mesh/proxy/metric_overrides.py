@@ -1,11 +1,8 @@
 """Changes to the series that a proxy exports. They apply during a scrape, so they cost requests nothing."""
 
 from collections.abc import Iterable, Iterator, Sequence
-from typing import TypeVar
 
 import msgspec
-
-_Value = TypeVar("_Value")
 
 
 class MetricOverride(msgspec.Struct, frozen=True):
@@ -20,9 +17,9 @@ class MetricOverride(msgspec.Struct, frozen=True):
     labels: tuple[tuple[str, str], ...] = ()
 
 
-def overridden(
-    samples: Iterable[tuple[str, dict[str, str], _Value]], overrides: Sequence[MetricOverride]
-) -> Iterator[tuple[str, dict[str, str], _Value]]:
+def overridden[Value](
+    samples: Iterable[tuple[str, dict[str, str], Value]], overrides: Sequence[MetricOverride]
+) -> Iterator[tuple[str, dict[str, str], Value]]:
     """Apply the overrides in order. Removing a label can make series equal, and the exposition then sums them."""
     if not overrides:
         yield from samples

@@ -300,6 +300,6 @@ def _retry_delay_s(details: bytes) -> float | None:
                 seconds, nanoseconds = delay.get(1, 0), delay.get(2, 0)
                 is_negative = max(seconds, nanoseconds) >= 2**63  # protobuf uses two's complement
                 return 0.0 if is_negative else seconds + nanoseconds / 1e9
-    except (ProtocolError, ValueError):
+    except ProtocolError, ValueError:
         pass
     return None

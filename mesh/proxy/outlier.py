@@ -67,7 +67,7 @@ class OutlierRecord:
         "jitter_s", "multiplier", "reason", "removed", "success_rate", "unejected_at",
     )  # fmt: skip
 
-    def __init__(self, detector: "OutlierDetector", endpoint_id: str) -> None:
+    def __init__(self, detector: OutlierDetector, endpoint_id: str) -> None:
         self._detector = detector
         self.endpoint_id = endpoint_id
         self.removed = False

@@ -1,7 +1,7 @@
 """The connection pool of one endpoint: idle connections, waiting requests, and limits on age and reuse."""
 
 from collections import OrderedDict
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from mesh.proxy.sidecar_config import LISTENER_CONNECTIONS_MAX, NO_LIMIT
 from mesh.traffic.policy import PoolPolicy
@@ -18,9 +18,6 @@ AGE_MAX_S: Final = (
 )
 REQUESTS_PER_CONNECTION_MAX: Final = 100_000  # the default; enforced in the same way
 
-C = TypeVar("C")
-W = TypeVar("W")
-
 
 def may_multiplex(connections_max: int) -> bool:
     """Return whether a listener with this limit accepts multiplexing. A chosen limit must bound its requests too."""
@@ -32,7 +29,7 @@ def is_past_limits(age_s: float, requests: int, policy: PoolPolicy) -> bool:
     return age_s > (policy.age_max_s or AGE_MAX_S) or requests >= (policy.requests_max or REQUESTS_PER_CONNECTION_MAX)
 
 
-class ByLoad(Generic[C]):
+class ByLoad[C]:
     """Connections that accept more requests, indexed by load so that the least loaded is found quickly.
 
     A tie goes to the most recently used connection, so that surplus connections become idle and can be closed.
@@ -70,7 +67,7 @@ class ByLoad(Generic[C]):
         return next(reversed(self._levels[self._lowest]))
 
 
-class ConnectionPool(Generic[C, W]):
+class ConnectionPool[C, W]:
     """The connections (`C`) to one endpoint and the requests (`W`) that wait for one.
 
     The most recently used connection is reused first. The circuit breaker decides whether a request may connect or

@@ -65,5 +65,5 @@ class Message:
     def string(self, number: int) -> bytes:
         return self._parts.get(number, [b""])[-1]
 
-    def message(self, number: int) -> "Message":
+    def message(self, number: int) -> Message:
         return Message(b"".join(self.repeated(number)))

@@ -221,7 +221,7 @@ class RetryRules:
 
     def with_headers(
         self, head: RequestHead, request_timeout_s: float, *, honored: bool
-    ) -> tuple[RequestHead, "RetryRules", float]:
+    ) -> tuple[RequestHead, RetryRules, float]:
         """Apply override headers. Return the stripped head, the rules, and the request timeout (seconds, 0 for none).
 
         `honored` is true only for the sidecar's own application. Other callers' override headers are only stripped.
@@ -245,7 +245,7 @@ class RetryRules:
         timeout_ms = _number(given.get(_REQUEST_TIMEOUT))
         return head, self._overridden(given), request_timeout_s if timeout_ms is None else timeout_ms / 1000.0
 
-    def _overridden(self, given: dict[bytes, bytes]) -> "RetryRules":
+    def _overridden(self, given: dict[bytes, bytes]) -> RetryRules:
         key = tuple(given.get(name) for name in _RULE_OVERRIDES)
         if not any(value is not None for value in key):
             return self
@@ -256,7 +256,7 @@ class RetryRules:
             rules = self._derived[key] = self._derive(given)
         return rules
 
-    def _derive(self, given: dict[bytes, bytes]) -> "RetryRules":
+    def _derive(self, given: dict[bytes, bytes]) -> RetryRules:
         policy = self.policy
         if policy is SAFE_RETRIES:  # safe retries add no load and need no backoff, but requested ones do
             policy = msgspec.structs.replace(policy, backoff_base_s=BACKOFF_BASE_S, backoff_max_s=BACKOFF_MAX_S)

@@ -12,7 +12,7 @@ At a gateway, trying the candidates counts toward the request's budget (`mesh.pr
 from bisect import bisect_right
 from collections.abc import Callable, Iterable, Sequence
 from functools import lru_cache
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 from mesh.errors import InvalidRequest
 from mesh.http.head import REQUEST_PARTS, RequestHead
@@ -23,8 +23,6 @@ from mesh.model.pattern import PatternSet
 from mesh.proxy.conditions import Check, compile_conditions, host_name, query_value
 from mesh.proxy.match_budget import BUDGET_NS, COMPARISON_NS, Budget, ConditionsCost, PathCost, head_bytes
 
-Item = TypeVar("Item")
-
 SPLIT_FROM: Final = 6  # the fewest candidates for which a further lookup pays off
 SPLIT_DEPTH_MAX: Final = 3
 PATTERN_SET_FROM: Final = 4  # the fewest path regexes for which matching them as a set pays off
@@ -34,7 +32,7 @@ _NEGLIGIBLE_NS: Final = BUDGET_NS // 100
 _HEAD_BYTES_MAX: Final = 128 * 1024  # of any listener
 
 
-class _Entry(Generic[Item]):
+class _Entry[Item]:
     __slots__ = ("check", "item", "match")
 
     def __init__(self, match: RouteMatch, check: Check | None, item: Item) -> None:
@@ -46,33 +44,33 @@ class _Entry(Generic[Item]):
 Value = Callable[[RequestHead, str], bytes | None]
 
 
-class _Split(Generic[Item]):
+class _Split[Item]:
     """Candidates partitioned by one value of the request."""
 
     __slots__ = ("rest", "table", "value")
 
-    def __init__(self, value: Value, table: dict[bytes, "_Found[Item]"], rest: "_Found[Item]") -> None:
+    def __init__(self, value: Value, table: dict[bytes, _Found[Item]], rest: _Found[Item]) -> None:
         self.value = value
         self.table = table
         self.rest = rest
 
-    def narrow(self, head: RequestHead, source: str) -> "_Found[Item]":
+    def narrow(self, head: RequestHead, source: str) -> _Found[Item]:
         """Return the candidates for this request's value."""
         value = self.value(head, source)
         return self.rest if value is None else self.table.get(value, self.rest)
 
 
-class _Unmerged(Generic[Item]):
+class _Unmerged[Item]:
     """Candidates of an index too large to store a merged list for every path."""
 
     __slots__ = ("conditions", "items", "orders")
 
-    def __init__(self, orders: list[list[int]], conditions: list["_Conditions"], items: list[Item]) -> None:
+    def __init__(self, orders: list[list[int]], conditions: list[_Conditions], items: list[Item]) -> None:
         self.orders = orders
         self.conditions = conditions
         self.items = items
 
-    def narrow(self, _head: RequestHead, _source: str) -> "_Found[Item]":
+    def narrow(self, _head: RequestHead, _source: str) -> _Found[Item]:
         """Return the candidates, merged in order."""
         return tuple((entry.check, entry.item) for entry in _merge_entries(self.orders, self.conditions, self.items))
 
@@ -82,7 +80,7 @@ class _Deferred:
 
 
 _DEFERRED: Final = _Deferred()
-_Found = tuple[tuple[Check | None, Item], ...] | _Split[Item] | _Unmerged[Item] | _Deferred
+type _Found[Item] = tuple[tuple[Check | None, Item], ...] | _Split[Item] | _Unmerged[Item] | _Deferred
 _Key = tuple[str, str]  # the part of the request, and the name of the header or parameter
 
 
@@ -128,7 +126,7 @@ def _reader(key: _Key) -> Value:
             return lambda head, _: query_value(head.query, name)
 
 
-def _partition_candidates(entries: Sequence[_Entry[Item]], depth: int = SPLIT_DEPTH_MAX) -> _Found[Item]:
+def _partition_candidates[Item](entries: Sequence[_Entry[Item]], depth: int = SPLIT_DEPTH_MAX) -> _Found[Item]:
     """Return the candidates in order, partitioned wherever that at least halves the longest list."""
     if len(entries) >= SPLIT_FROM and depth:
         allowed = [_values(entry.match) for entry in entries]
@@ -166,7 +164,7 @@ class _Paths:
 
     __slots__ = ("_found", "_path", "_positions", "_set", "compiled", "uses_set")
 
-    def __init__(self, given: Sequence[PathMatch], former: "_Paths | None") -> None:
+    def __init__(self, given: Sequence[PathMatch], former: _Paths | None) -> None:
         known = {} if former is None else former.compiled
         matches = list(dict.fromkeys(given))
         self.compiled: dict[PathMatch, tuple[PathCheck, PathCost]] = {
@@ -225,7 +223,9 @@ def _keys(path: PathMatch | None) -> tuple[tuple[bytes, ...], tuple[bytes, ...]]
     return (value,), (value + b"/",)
 
 
-def _merge_entries(orders: list[list[int]], conditions: list["_Conditions"], items: list[Item]) -> list[_Entry[Item]]:
+def _merge_entries[Item](
+    orders: list[list[int]], conditions: list[_Conditions], items: list[Item]
+) -> list[_Entry[Item]]:
     """Return the entries at these positions in rule order, up to the first that always matches."""
     entries: list[_Entry[Item]] = []
     for order in sorted({order for one in orders for order in one}):
@@ -263,7 +263,7 @@ class _Conditions:
         "prefixes",
     )
 
-    def __init__(self, match: RouteMatch, paths: _Paths, former: "_Conditions | None" = None) -> None:
+    def __init__(self, match: RouteMatch, paths: _Paths, former: _Conditions | None = None) -> None:
         """Compile a match. `former` is its form in another index, whose set of path regexes differs."""
         path = match.path
         keys = _keys(path)
@@ -307,7 +307,7 @@ def _shared_conditions(match: RouteMatch) -> _Conditions:
     return _Conditions(match, _NO_REGEXES)
 
 
-class RouteIndex(Generic[Item]):
+class RouteIndex[Item]:
     """An index of ordered (conditions, item) pairs. `first` finds the first match. Raises ConfigError."""
 
     __slots__ = (
@@ -333,7 +333,7 @@ class RouteIndex(Generic[Item]):
         "is_costly",
     )  # fmt: skip
 
-    def __init__(self, pairs: Sequence[tuple[RouteMatch, Item]], former: "RouteIndex[Item] | None" = None) -> None:
+    def __init__(self, pairs: Sequence[tuple[RouteMatch, Item]], former: RouteIndex[Item] | None = None) -> None:
         """Build the index. Matches that are the same objects as in `former` are not compiled again."""
         self._items = [item for _, item in pairs]
         self._reusable: dict[int, _Conditions] = {}  # by the id of the match

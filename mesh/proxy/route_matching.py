@@ -58,7 +58,7 @@ class RouteTarget:
     __slots__ = ("host_rewrite", "name", "request_edits", "response_edits", "weighted")
 
     def __init__(
-        self, weighted: WeightedTarget, host_rewrite: str, outer: tuple["_Level", ...], *, edge: bool = False
+        self, weighted: WeightedTarget, host_rewrite: str, outer: tuple[_Level, ...], *, edge: bool = False
     ) -> None:
         self.weighted = weighted
         self.name = weighted.target
@@ -290,9 +290,7 @@ class _CompiledHost:
 
     __slots__ = ("domains", "host", "index", "routes", "rules")
 
-    def __init__(
-        self, table: RouteTable, host: VirtualHost, listener: Listener, former: "_CompiledHost | None"
-    ) -> None:
+    def __init__(self, table: RouteTable, host: VirtualHost, listener: Listener, former: _CompiledHost | None) -> None:
         if former is not None and replace(former.host, rules=()) != replace(host, rules=()):
             former = None  # routes contain the host's name and header edits
         where = f"route table {table.name!r}, host {host.name or host.domains[0]!r}"
@@ -376,7 +374,7 @@ class Router:
         port: int,
         scheme: str,
         edge: bool = False,
-        former: "Router | None" = None,
+        former: Router | None = None,
     ) -> None:
         """Compile a table. Raises ConfigError naming the table, host and rule.
 
@@ -399,7 +397,7 @@ class Router:
             self.constant = Route(rule, RouteMatch(), (table,), scheme)
             self.routes = (self.constant,)
 
-    def _compile_hosts(self, former: "Router | None") -> list[_CompiledHost]:
+    def _compile_hosts(self, former: Router | None) -> list[_CompiledHost]:
         table, listener = self._table, self._listener
         if (
             former is None

@@ -93,7 +93,7 @@ class EndpointConfig(msgspec.Struct, frozen=True):
         """True if it is not healthy, but next in the order of `mesh.proxy.failover`."""
         return self.rank in STANDBYS
 
-    def as_dialed(self) -> "EndpointConfig":
+    def as_dialed(self) -> EndpointConfig:
         """Return the endpoint for a caller that has chosen it, healthy or not."""
         return msgspec.structs.replace(self, rank="healthy", condition="", is_guess=False)
 
@@ -272,7 +272,7 @@ class InboundListener(msgspec.Struct, frozen=True):
     idle_timeout_s: float | None = None  # of HTTP requests; None: the default, 0: no timeout
     port_name: str = ""  # of the application's port, if the service names its ports
     is_default_port: bool = True
-    other_ports: tuple["InboundListener", ...] = ()  # served on this listener's socket, to callers that name them
+    other_ports: tuple[InboundListener, ...] = ()  # served on this listener's socket, to callers that name them
     # Serve each connection as HTTP or TCP; `protocol` is for data planes that cannot.
     detects: bool = False
     # Only callers that name the port reach it, so workers set it up at its first connection.
@@ -288,7 +288,7 @@ class InboundListener(msgspec.Struct, frozen=True):
     requests_max: int = 0  # unless 0; see `mesh.proxy.request_limit`
 
     @property
-    def ports(self) -> tuple["InboundListener", ...]:
+    def ports(self) -> tuple[InboundListener, ...]:
         """The listeners of all application ports, with the default port's first."""
         return (self, *self.other_ports)
 

@@ -18,7 +18,7 @@ from mesh.proxyconfig.virtual import has_placeholders
 class MeshServices:
     """The services of the mesh. `listed` are in the `directory`, by name. `assigned` are their manual virtual IPs."""
 
-    def __init__(self, rows: Iterable[VirtualIp] = (), former: "MeshServices | None" = None) -> None:
+    def __init__(self, rows: Iterable[VirtualIp] = (), former: MeshServices | None = None) -> None:
         """Classify the rows. What has not changed since `former` stays the same object."""
         self._keys: dict[str, tuple[str, ...]] = {}
         self.listed: dict[str, VirtualIp] = {}

@@ -6,15 +6,13 @@ A rule with a new authorization check responds with 503 instead, or other rules 
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
-from typing import Any, TypeVar
+from typing import Any
 
 from msgspec.structs import replace
 
 from mesh.proxy.sidecar_config import FilterChain, SidecarConfig
 from mesh.traffic.route import DirectResponse, Forward, Rule, SideTarget, WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
-
-RuleT = TypeVar("RuleT", Rule, TcpRule)
 
 
 def without_waiting(wanted: SidecarConfig, former: SidecarConfig | None, waiting: Collection[str]) -> SidecarConfig:
@@ -58,7 +56,9 @@ def _chain(wanted: FilterChain, former: FilterChain | None, waiting: Collection[
     return replace(wanted, routes=routes, tcp_routes=tcp_routes, targets=tuple(targets.values()))
 
 
-def _rules(wanted: tuple[RuleT, ...], former: Sequence[RuleT], missing: set[str], kept: set[str]) -> tuple[RuleT, ...]:
+def _rules[RuleT: (Rule, TcpRule)](
+    wanted: tuple[RuleT, ...], former: Sequence[RuleT], missing: set[str], kept: set[str]
+) -> tuple[RuleT, ...]:
     """Replace each rule that needs a missing target by the former rule of its name, whose targets go in `kept`."""
     if all(missing.isdisjoint(_targets(rule)) for rule in wanted):
         return wanted

@@ -179,8 +179,8 @@ class TransparentConfig(msgspec.Struct, frozen=True):
 class DetectedConfigs(msgspec.Struct, frozen=True):
     """The two halves of a listener that detects protocols."""
 
-    tcp: "ListenerConfig"
-    http: "ListenerConfig"
+    tcp: ListenerConfig
+    http: ListenerConfig
     relays_unusual: bool = False  # a peer's sidecar may lack support for `mesh.proxy.unusual_requests`
 
 

@@ -66,7 +66,7 @@ def with_neighbours(
         sources = neighbour.sidecar, known.chain, inputs.config.entries, inputs.config.policies, inputs.host, peers
         key = " ".join((address, *own))
         before, rendered = former.get(key, ((), ()))
-        if not before or not all(map(operator.is_, before, sources)) or chooses_instances(known.chain):
+        if not before or not all(map(operator.is_, before, sources, strict=False)) or chooses_instances(known.chain):
             dialed = _dialed_inputs(known, inputs.surroundings)
             rendered = tuple(
                 _with_sources(_as_dialed(listener, dialed.chain), address, inputs)

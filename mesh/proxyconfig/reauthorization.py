@@ -116,7 +116,7 @@ class Reauthorization:
         """Finish the review after its last page."""
         self._epochs, self._listeners = self._next_epochs, self._next_listeners
 
-    def _listener(self, listed: ListedListener) -> "_Listener":
+    def _listener(self, listed: ListedListener) -> _Listener:
         listener = self._next_listeners.get(listed)
         if listener is None:
             rules = listener_rules(listed, self._sidecars.get(listed.proxy_id), self._config)

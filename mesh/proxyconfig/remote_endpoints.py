@@ -46,13 +46,13 @@ class Remotes:
         return gateway_addresses(self.gateway_rows, wan=False)
 
     @cached_property
-    def with_last_resorts(self) -> "Remotes":
+    def with_last_resorts(self) -> Remotes:
         """The same, in which the local gateways of last resort are healthy if no other is."""
         if any(one.healthy for one in self.gateways):
             return self
         return Remotes(self.clusters, tuple(map(as_last_resort, self.gateway_rows)))
 
-    def seen_from(self, network: str) -> "Remotes":
+    def seen_from(self, network: str) -> Remotes:
         """Return the same, with the local gateways at the addresses that a caller in this pod network dials."""
         return Remotes(self.clusters, tuple(at_node_port(row, network) for row in self.gateway_rows))
 

@@ -26,7 +26,6 @@ from mesh.traffic.effective import forward_all
 from mesh.traffic.neutral import target_names
 from mesh.traffic.ports import Port
 from mesh.traffic.route import RouteTable, Rule
-from mesh.traffic.service_ports import RuleT
 from mesh.traffic.tcp_route import TcpRule, tcp_target_names
 
 
@@ -72,7 +71,7 @@ def _written_rules(chain: Chain) -> Iterator[Rule | TcpRule]:
     yield from chain.tcp_routes
 
 
-def _rules_naming(rules: Iterable[RuleT], port: int) -> Iterator[RuleT]:
+def _rules_naming[RuleT: (Rule, TcpRule)](rules: Iterable[RuleT], port: int) -> Iterator[RuleT]:
     for rule in rules:
         if matches := tuple(match for match in rule.matches if port in match.ports):
             yield replace(rule, matches=matches)

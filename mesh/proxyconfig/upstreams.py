@@ -186,7 +186,7 @@ class UpstreamRender:
         """The chain, with the policies that select this caller."""
         return self._chain
 
-    def at_addresses(self) -> "UpstreamRender":
+    def at_addresses(self) -> UpstreamRender:
         """Return the renderer without the service's default subset, which does not apply at an instance's address."""
         chain = self._chain.dialed
         if chain is None:

@@ -204,7 +204,11 @@ class VirtualListeners:
                     sources += (here.egress, *known.registered.values())
                 if not all(map(is_local, known.instances)):
                     sources += (here.remotes.clusters, here.remotes.gateway_rows, here.gateway_mode)
-                if rendered is None or len(before) != len(sources) or not all(map(operator.is_, before, sources)):
+                if (
+                    rendered is None
+                    or len(before) != len(sources)
+                    or not all(map(operator.is_, before, sources, strict=False))
+                ):
                     rendered = _render(service, upstream or implied_upstream(name), known, chain, entries, here)
                     if upstream is None and _is_imported(service) and not any(known.instances.values()):
                         rendered = rendered._replace(warnings=())  # peers also export services only for discovery

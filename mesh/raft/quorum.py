@@ -3,9 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Mapping, Sequence
-from typing import Literal, TypeVar
-
-Number = TypeVar("Number", int, float)
+from typing import Literal
 
 
 def majority(voters: int) -> int:
@@ -13,7 +11,7 @@ def majority(voters: int) -> int:
     return voters // 2 + 1
 
 
-def quorum_value(values: Sequence[Number]) -> Number:
+def quorum_value[Number: (int, float)](values: Sequence[Number]) -> Number:
     """Return the largest number that a majority of `values` is equal to or above.
 
     `values` has one number per voter and must not be empty. Given each voter's last stored index, the result is the

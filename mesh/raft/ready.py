@@ -74,8 +74,8 @@ class SlowApply:
     """
 
     work: Callable[[], Callable[[], object]]
-    steps: Generator[None, None, None] | None = None
-    cleanup: Generator[None, None, None] | None = None
+    steps: Generator[None] | None = None
+    cleanup: Generator[None] | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -150,7 +150,7 @@ def issuer_of(spec: Table, secret_namespaces: tuple[str, ...] = CLUSTER_SECRET_N
     try:
         bundle = base64.b64decode("".join(acme.text("caBundle").split()), validate=True).decode()
         ca_pem = certificates_pem(bundle) if bundle else ""
-    except (ValueError, ConfigError):
+    except ValueError, ConfigError:
         raise InvalidField("spec.acme.caBundle", "the value must be PEM certificates in base64") from None
     binding, solvers = acme.table("externalAccountBinding"), solvers_of(acme, secret_namespaces)
     for number, dns in enumerate(one.dns for one in solvers if secret_namespaces != CLUSTER_SECRET_NAMESPACES):

@@ -5,7 +5,7 @@ Agents translate them. The state machine does not validate them, so servers of d
 
 from collections.abc import Callable
 from functools import wraps
-from typing import TypeVar, cast
+from typing import cast
 
 import msgspec
 
@@ -20,8 +20,6 @@ UNREADABLE = "this agent is too old to read it"  # the note of a resource whose 
 _BY_NAMESPACE = "by_namespace"  # stored in each policy unless it `ignores_namespaces`; agents of PREVIOUS need it too
 _POLICY = "AuthorizationPolicy"
 _CACHED = "document"  # in the `__dict__` of an entry
-
-ResultT = TypeVar("ResultT")
 
 
 class Document(msgspec.Struct, frozen=True, dict=True):
@@ -61,7 +59,7 @@ class Document(msgspec.Struct, frozen=True, dict=True):
         return Table(self.spec, "spec" if self.kind != MESH_CONFIG else MESH_CONFIG)
 
 
-def once_per_version(parse: Callable[[Document], ResultT]) -> Callable[[Document], ResultT]:
+def once_per_version[ResultT](parse: Callable[[Document], ResultT]) -> Callable[[Document], ResultT]:
     """Cache a function's result in the resource, whose versions are immutable. No caller may change the result."""
     key = f"{parse.__module__}.{parse.__name__}"
 

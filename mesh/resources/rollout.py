@@ -40,15 +40,15 @@ class ResponseCounts(msgspec.Struct, frozen=True):
     relayed_http: int = 0
     abandoned: int = 0
 
-    def less(self, other: "ResponseCounts") -> "ResponseCounts":
+    def less(self, other: ResponseCounts) -> ResponseCounts:
         """Return the increase of these counters since the earlier reading `other`."""
         return self._add(other, -1)
 
-    def more(self, other: "ResponseCounts") -> "ResponseCounts":
+    def more(self, other: ResponseCounts) -> ResponseCounts:
         """Return the sum of both sets of counters."""
         return self._add(other, 1)
 
-    def _add(self, other: "ResponseCounts", sign: int) -> "ResponseCounts":
+    def _add(self, other: ResponseCounts, sign: int) -> ResponseCounts:
         numbers = (name for name in self.__struct_fields__ if name != "latencies")
         return ResponseCounts(
             latencies=tuple(a + sign * b for a, b in zip_longest(self.latencies, other.latencies, fillvalue=0)),

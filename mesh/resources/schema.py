@@ -7,7 +7,7 @@ drives validation, the generated reference and the tests of both.
 import re
 from collections.abc import Collection, Iterator, Mapping, Sequence
 from math import isfinite
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import msgspec
 
@@ -38,14 +38,14 @@ ANY: Final = Leaf("any")
 class Many(msgspec.Struct, frozen=True):
     """A list. With `whole`, the list is dropped if one item is rejected, because the rest would mean something else."""
 
-    item: "Schema"
+    item: Schema
     whole: bool = False
 
 
 class ByName(msgspec.Struct, frozen=True):
     """A map with user-defined keys."""
 
-    value: "Schema"
+    value: Schema
 
 
 class Fields(msgspec.Struct, frozen=True):
@@ -56,7 +56,7 @@ class Fields(msgspec.Struct, frozen=True):
     In a document whose schema `is_protobuf`, numbers may be quoted, and the names of fields may be in snake case.
     """
 
-    fields: Mapping[str, "Schema"]
+    fields: Mapping[str, Schema]
     required: tuple[str, ...] = ()
     one_of: tuple[str, ...] = ()
     at_most_one: tuple[str, ...] = ()
@@ -78,13 +78,13 @@ class WithNote(msgspec.Struct, frozen=True):
     If `waits` is true, the field has no effect yet and stays only in the manifest's source.
     """
 
-    shape: "Schema"
+    shape: Schema
     note: str
     waits: bool = False
     told: bool = True
 
 
-Schema: TypeAlias = Leaf | Many | ByName | Fields | Unsupported | WithNote
+type Schema = Leaf | Many | ByName | Fields | Unsupported | WithNote
 
 
 class Remark(msgspec.Struct, frozen=True):

@@ -298,7 +298,7 @@ def _checked_keys(text: str, where: str) -> str:
 def _from_base64(text: str, where: str) -> str:
     try:
         return base64.b64decode(text, validate=True).decode()
-    except (binascii.Error, UnicodeDecodeError, ValueError):
+    except binascii.Error, UnicodeDecodeError, ValueError:
         raise InvalidField(where, "is not base64-encoded UTF-8 text", " ") from None
 
 

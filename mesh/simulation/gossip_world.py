@@ -7,7 +7,6 @@ import math
 from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass, field
 from random import Random
-from typing import TypeVar
 
 from mesh.gossip.config import LAN, GossipConfig
 from mesh.gossip.events import GossipEvent, MemberFailed
@@ -28,8 +27,6 @@ from mesh.gossip.outputs import (
 from mesh.gossip.stream import PushPull
 from mesh.simulation.events import EventHeap
 from mesh.simulation.network import Delay, Network, uniform_delay
-
-T = TypeVar("T")
 
 PORT = 7946
 # A timer this close to its deadline is due. This absorbs rounding errors from different clock rates.
@@ -140,7 +137,7 @@ class GossipWorld(EventHeap):
         """Make the named node leave the pool gracefully. `Host.left` becomes true when the leave is complete."""
         self.tell(name, lambda node, now: node.leave(now))
 
-    def tell(self, name: str, action: Callable[[GossipNode, float], T]) -> T:
+    def tell[T](self, name: str, action: Callable[[GossipNode, float], T]) -> T:
         """Call `action(node, now)` with the named host's gossip node and clock, and return the call's result.
 
         The packets and events that the node produces as a result are then passed to the simulation.

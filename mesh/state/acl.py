@@ -97,7 +97,7 @@ class AclTable:
             self.links_index = index
         return True
 
-    def after_restore(self, other: "AclTable") -> "AclTable":
+    def after_restore(self, other: AclTable) -> AclTable:
         """Return the ACL table to use after a backup is restored. `other` is the table from the backup.
 
         If this cluster has no ACL mode set, use the backup's table. If only the backup has none, keep the current
@@ -111,7 +111,7 @@ class AclTable:
         other.mode = self.mode
         return other
 
-    def keep_copies(self, current: "AclTable", index: int) -> None:
+    def keep_copies(self, current: AclTable, index: int) -> None:
         """Carry ACL replication over into this restored backup, which must not revive a token that was revoked."""
         if current.source.index:
             rows = tuple(current.rows[key] for key in sorted(current.copies))

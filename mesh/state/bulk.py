@@ -5,7 +5,6 @@ entry. One last, short call installs the copy. The result is the same as that of
 """
 
 from collections.abc import Callable
-from typing import TypeAlias
 
 from mesh.model.command import Applied, Deregister, KvDelete, TombstonesReap, Transaction
 from mesh.model.slices import STEP_ROWS, Sliced
@@ -18,7 +17,7 @@ from mesh.state.watch import WatchKey
 
 NODE_SERVICES_MAX = STEP_ROWS  # services that are deregistered with their node in one step
 
-Install: TypeAlias = Callable[[], Applied]
+type Install = Callable[[], Applied]
 BULK_COMMANDS = frozenset({Deregister, KvDelete, TombstonesReap, Transaction})
 
 

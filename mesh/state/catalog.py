@@ -231,7 +231,7 @@ class Catalog:
         """Return the case-folded name of the node with this ID, or None."""
         return self._node_by_id.get(fold(node_id))
 
-    def excerpt(self, nodes: Iterable[str]) -> "Catalog":
+    def excerpt(self, nodes: Iterable[str]) -> Catalog:
         """Return a copy of the catalog with only these nodes and their services and checks.
 
         The names in `nodes` must be case-folded.
@@ -276,9 +276,7 @@ class Catalog:
         else:
             self._remove_node(key, index, changed)
 
-    def without_services(
-        self, node: str, index: int, changed: set[WatchKey], garbage: list[object]
-    ) -> Sliced["Catalog"]:
+    def without_services(self, node: str, index: int, changed: set[WatchKey], garbage: list[object]) -> Sliced[Catalog]:
         """Return a copy for `take_over` without the services of `node`, and add the removed rows to `garbage`.
 
         This catalog must not change between the steps.
@@ -304,7 +302,7 @@ class Catalog:
             yield
         return other
 
-    def take_over(self, other: "Catalog") -> None:
+    def take_over(self, other: Catalog) -> None:
         """Replace all tables with those of `other`, which must not be used afterwards."""
         vars(self).update(vars(other))
 

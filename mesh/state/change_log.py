@@ -1,12 +1,9 @@
 """A bounded log of the rows that changed recently, from which a primary datacenter serves incremental replication."""
 
 from collections import deque
-from typing import Generic, TypeVar
-
-KeyT = TypeVar("KeyT")
 
 
-class ChangeLog(Generic[KeyT]):
+class ChangeLog[KeyT]:
     """The keys of changed rows, oldest first. It covers the Raft indexes from `since` (exclusive) to `last`."""
 
     def __init__(self, since: int, *, changes_max: int) -> None:

@@ -2,14 +2,11 @@
 
 import math
 from collections.abc import Callable, Container, Sequence
-from typing import TypeVar
 
 from mesh.errors import Refused
 from mesh.model.coordinate import NodeCoordinate
 from mesh.names import fold
 from mesh.state.watch import COORDINATES, WatchKey
-
-RowT = TypeVar("RowT")
 
 
 def require_coordinates(rows: Sequence[NodeCoordinate]) -> None:
@@ -49,7 +46,9 @@ class CoordinateTable:
             self.index = index
             changed.add(COORDINATES)
 
-    def nearest_first(self, rows: tuple[RowT, ...], node: str, node_of: Callable[[RowT], str]) -> tuple[RowT, ...]:
+    def nearest_first[RowT](
+        self, rows: tuple[RowT, ...], node: str, node_of: Callable[[RowT], str]
+    ) -> tuple[RowT, ...]:
         """Sort `rows` by the estimated round-trip time from `node` to each row's node, which `node_of` returns.
 
         Rows whose node has no network coordinate come last. If `node` itself has none, the order is unchanged.

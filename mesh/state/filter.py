@@ -19,7 +19,7 @@ import re
 from collections.abc import Callable, Mapping
 from contextlib import nullcontext
 from dataclasses import dataclass
-from typing import Literal, TypeAlias
+from typing import Literal
 
 from mesh.errors import InvalidRequest
 from mesh.model.pattern import Pattern
@@ -67,7 +67,7 @@ class _Token:
 
 # The fields of an object by name, each with an example value that gives its type: "", 0 or False for scalars, [] and {}
 # for lists and maps of strings, a tree for an object, [tree] for a list of objects, and None for any type.
-FieldTree: TypeAlias = Mapping[str, object]
+type FieldTree = Mapping[str, object]
 
 
 class Filter:

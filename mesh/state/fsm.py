@@ -95,7 +95,7 @@ class Fsm:
             ok = self.store.apply(index, command, changed)
         except (Refused, ProtocolError) as error:
             return Rejected(index, str(error), code=error.code)
-        except (MemoryError, StorageFailed):
+        except MemoryError, StorageFailed:
             raise  # a local failure: other servers apply the entry, so this one must stop
         except Exception as error:
             return _internal_error(index, error)
@@ -121,7 +121,7 @@ class Fsm:
             result: CommandResult
             try:
                 result = prepared()
-            except (MemoryError, StorageFailed):
+            except MemoryError, StorageFailed:
                 raise
             except Exception as error:
                 result = _internal_error(index, error)

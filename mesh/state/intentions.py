@@ -79,9 +79,7 @@ class IntentionTable:
         self._destinations_of: dict[str, dict[str, None]] = {}
 
     @classmethod
-    def restored(
-        cls, rows: dict[PairKey, Intention], entries: dict[str, IntentionEntry], index: int
-    ) -> "IntentionTable":
+    def restored(cls, rows: dict[PairKey, Intention], entries: dict[str, IntentionEntry], index: int) -> IntentionTable:
         """Build a table from snapshot data. The table takes ownership of the dicts."""
         table = cls()
         table.rows, table.entries, table.index = rows, entries, index
@@ -352,7 +350,7 @@ class IntentionTable:
             if wanted:
                 self.entries[name] = replace(self.entries[name], order=order, is_replicated=replica is not None)
 
-    def copy_destination(self, other: "IntentionTable", name: str, index: int, changed: set[WatchKey]) -> None:
+    def copy_destination(self, other: IntentionTable, name: str, index: int, changed: set[WatchKey]) -> None:
         """Replace the intentions and the entry of a case-folded destination with those of another table."""
         for source in [source for source in self._sources_of.get(name, ()) if (name, source) not in other.rows]:
             self._remove(name, source, index, changed)
@@ -484,5 +482,5 @@ def _rfc3339(at_s: float) -> str:
     """Format a Unix time as RFC 3339, to the second. An out-of-range time becomes year 1."""
     try:
         return datetime.fromtimestamp(int(at_s), UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
-    except (ValueError, OverflowError, OSError):
+    except ValueError, OverflowError, OSError:
         return "0001-01-01T00:00:00Z"

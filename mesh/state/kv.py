@@ -41,7 +41,7 @@ class KvTable:
     @classmethod
     def restored(
         cls, rows: dict[str, KvEntry], tombstones: dict[str, int], lock_delays: dict[str, LockDelay], index: int
-    ) -> "KvTable":
+    ) -> KvTable:
         """Build a table from snapshot data. The table takes ownership of the dicts."""
         table = cls()
         table.rows, table.tombstones, table.lock_delays, table.index = rows, tombstones, lock_delays, index
@@ -52,7 +52,7 @@ class KvTable:
                 table._held.setdefault(row.session, set()).add(row.key)
         return table
 
-    def copied(self) -> Sliced["KvTable"]:
+    def copied(self) -> Sliced[KvTable]:
         """Return an independent copy of the table, which must not change between the steps."""
         table = KvTable()
         table.index, table.epoch, table.lock_delays = self.index, self.epoch, self.lock_delays.copy()

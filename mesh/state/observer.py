@@ -6,7 +6,7 @@ The journal is not replicated. Raft log entries have no timestamps, so each serv
 from collections import deque
 from collections.abc import Iterator, Mapping
 from itertools import zip_longest
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 from mesh.model.canary import canary_host, canary_of
 from mesh.model.catalog import SIDECAR_KIND, Node, Service
@@ -28,9 +28,6 @@ CHANGES_MAX = 1000
 REMOVED_KEPT_S = 2 * KEPT_S  # longer than agents report the edges of a service
 REMOVED_MAX = 5000
 ABSENCE_S = 300.0  # an agent that leaves and restarts removes its services from the catalog for a while
-
-KeyT = TypeVar("KeyT")
-RowT = TypeVar("RowT")
 
 
 class _NodeRows(NamedTuple):
@@ -193,7 +190,9 @@ def _all_scopes(resource: ConfigEntry) -> frozenset[str]:
     return affected_scopes(plain_entry(resource))
 
 
-def _differences(old: Mapping[KeyT, RowT], new: Mapping[KeyT, RowT]) -> Iterator[tuple[KeyT, RowT | None, RowT | None]]:
+def _differences[KeyT, RowT](
+    old: Mapping[KeyT, RowT], new: Mapping[KeyT, RowT]
+) -> Iterator[tuple[KeyT, RowT | None, RowT | None]]:
     """Yield (key, old value, new value) for each key that was added, changed or removed. A missing value is None.
 
     This is fast because most values are the same object at the same position in both mappings.

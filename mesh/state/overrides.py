@@ -1,7 +1,7 @@
 """How a secondary datacenter differs from the primary: its overrides, the restrictions that they hide, and previews."""
 
 from collections.abc import Iterator, Mapping
-from typing import Final, TypeVar
+from typing import Final
 
 from mesh.model.config_entry import CLUSTER_DEFAULTS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.equality import strictly_equal
@@ -17,9 +17,6 @@ from mesh.state.validation import PROXY_KINDS
 
 _PEER_AUTHENTICATION: Final = "PeerAuthentication/"
 _POLICIES: Final = ("AuthorizationPolicy/", _PEER_AUTHENTICATION, "RequestAuthentication/")
-
-KeyT = TypeVar("KeyT")
-RowT = TypeVar("RowT")
 
 
 def entries_copy(store: Store) -> Store:
@@ -47,7 +44,9 @@ def planned_changes(before: Store, after: Store) -> tuple[PlannedChange, ...]:
     return tuple(sorted(changes, key=lambda one: (one.kind, one.name, one.source)))
 
 
-def _pairs(before: Mapping[KeyT, RowT], after: Mapping[KeyT, RowT]) -> Iterator[tuple[RowT | None, RowT | None, RowT]]:
+def _pairs[KeyT, RowT](
+    before: Mapping[KeyT, RowT], after: Mapping[KeyT, RowT]
+) -> Iterator[tuple[RowT | None, RowT | None, RowT]]:
     """Yield the old, the new and the latest row for each key whose row was replaced."""
     for key, latest in {**before, **after}.items():
         if before.get(key) is not after.get(key):

@@ -1,7 +1,7 @@
 """Execution of read queries. Each returns its result, its Raft index, and the keys to watch for changes."""
 
 from collections.abc import Callable, Iterable
-from typing import Any, Generic, TypeVar
+from typing import Any
 
 import msgspec
 from msgspec.structs import replace
@@ -51,7 +51,6 @@ from mesh.model.query import (
     ListVirtualNetworks,
     MatchIntentions,
     OrderByDistance,
-    QueryResultT,
     ReadQuery,
     ResolvePreparedQuery,
 )
@@ -97,10 +96,8 @@ from mesh.state.watch import (
     session_key,
 )
 
-ValueT = TypeVar("ValueT")
 
-
-class Reading(msgspec.Struct, Generic[ValueT], frozen=True):
+class Reading[ValueT](msgspec.Struct, frozen=True):
     """A query's result with its blocking-query index, which is at least 1.
 
     `watch_keys` identifies the parts of the state that the result depends on.
@@ -111,7 +108,7 @@ class Reading(msgspec.Struct, Generic[ValueT], frozen=True):
     watch_keys: tuple[WatchKey, ...]
 
 
-def run(store: Store, query: ReadQuery[QueryResultT]) -> Reading[QueryResultT]:
+def run[QueryResultT](store: Store, query: ReadQuery[QueryResultT]) -> Reading[QueryResultT]:
     """Run any query of `mesh.model.query` on the store."""
     reading: Reading[QueryResultT] = _HANDLERS[type(query)](store, query)
     return reading
@@ -133,7 +130,7 @@ def position(store: Store, query: ReadQuery[object]) -> Reading[None]:
     return _reading(None, index, *watch_keys)
 
 
-def run_in_steps(store: Store, query: ReadQuery[QueryResultT]) -> Sliced[Reading[QueryResultT]]:
+def run_in_steps[QueryResultT](store: Store, query: ReadQuery[QueryResultT]) -> Sliced[Reading[QueryResultT]]:
     """Run any query in steps, between which the store may change. The result and its index belong to one state."""
     scan = SCANS.get(type(query))
     if scan is None:
@@ -144,11 +141,11 @@ def run_in_steps(store: Store, query: ReadQuery[QueryResultT]) -> Sliced[Reading
     return _reading((yield from scan.value(store, query)), index, *watch_keys)
 
 
-def _run_scan(store: Store, query: ReadQuery[QueryResultT]) -> Reading[QueryResultT]:
+def _run_scan[QueryResultT](store: Store, query: ReadQuery[QueryResultT]) -> Reading[QueryResultT]:
     return run_to_end(run_in_steps(store, query))
 
 
-def _reading(value: ValueT, index: int, *watch_keys: WatchKey) -> Reading[ValueT]:
+def _reading[ValueT](value: ValueT, index: int, *watch_keys: WatchKey) -> Reading[ValueT]:
     return Reading(value, max(index, 1), watch_keys)
 
 

@@ -64,7 +64,7 @@ class RemoteTable:
         """Return the number of instances that are imported from a cluster."""
         return self._instance_counts[origin]
 
-    def keep_removals(self, current: "RemoteTable", index: int) -> None:
+    def keep_removals(self, current: RemoteTable, index: int) -> None:
         """Delete from this restored backup the datacenters that were removed since, so that they stay untrusted."""
         for origin in sorted(self.clusters.keys() - current.clusters.keys()):
             if origin.datacenter:

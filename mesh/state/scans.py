@@ -5,7 +5,7 @@ can be applied between the steps without affecting the result.
 """
 
 from collections.abc import Callable, Collection, Mapping, Sequence
-from typing import Any, Final, NamedTuple, TypeVar
+from typing import Any, Final, NamedTuple
 
 from mesh.model.catalog import Node, Service, ServiceNode
 from mesh.model.check import Check, NodeHealth, ServiceHealth
@@ -36,7 +36,6 @@ from mesh.state.store import Store
 from mesh.state.terminating import gateway_instances, gateways_position
 from mesh.state.watch import CHECKS, NODES, SERVICES, WatchKey, connect_key, node_checks_key, node_key, service_key
 
-RowT = TypeVar("RowT")
 Position = tuple[int, tuple[WatchKey, ...]]  # the blocking-query index, and the keys to watch
 OfService = ListServiceNodes | ListServiceHealth | ListServiceChecks
 
@@ -57,7 +56,7 @@ def has_meta(node: Node, wanted: dict[str, str]) -> bool:
     return wanted.items() <= node.meta.items()
 
 
-def _by_distance(
+def _by_distance[RowT](
     store: Store, rows: Sequence[RowT], near: str, node_of: Callable[[RowT], str]
 ) -> Sliced[tuple[RowT, ...]]:
     distance_s = store.coordinates.distances_from(near)
@@ -157,7 +156,7 @@ def _node_health(store: Store, query: ListNodeHealth) -> Sliced[tuple[NodeHealth
     )
 
 
-def _by_node(keys: list[RowKey], rows: list[RowT]) -> Sliced[dict[str, tuple[RowT, ...]]]:
+def _by_node[RowT](keys: list[RowKey], rows: list[RowT]) -> Sliced[dict[str, tuple[RowT, ...]]]:
     """Group rows by the node in their key, sorted by the ID in their key."""
     found: dict[str, dict[str, RowT]] = {}
     for batch in batches(range(len(keys))):

@@ -12,7 +12,6 @@ instead of dropping parts of it.
 import hashlib
 from collections.abc import Callable, Iterable, Iterator
 from itertools import islice
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -73,8 +72,6 @@ _PREAMBLE_BYTES = len(MAGIC) + 2
 _LENGTH_BYTES = 4
 _ROWS_PER_FRAME = 256  # about 100 KiB of catalog rows: small enough for one turn of a worker thread
 _FRAME_BYTES = 256 * 1024
-
-RowT = TypeVar("RowT")
 
 
 _CODEC: Codec[Frame] = Codec(Frame)
@@ -486,13 +483,13 @@ class _Builder:
         return store
 
 
-def _batches(rows: Iterable[RowT]) -> Iterator[tuple[RowT, ...]]:
+def _batches[RowT](rows: Iterable[RowT]) -> Iterator[tuple[RowT, ...]]:
     iterator = iter(rows)
     while batch := tuple(islice(iterator, _ROWS_PER_FRAME)):
         yield batch
 
 
-def _sized_batches(rows: Iterable[RowT], size_of: Callable[[RowT], int]) -> Iterator[tuple[RowT, ...]]:
+def _sized_batches[RowT](rows: Iterable[RowT], size_of: Callable[[RowT], int]) -> Iterator[tuple[RowT, ...]]:
     batch: list[RowT] = []
     size = 0
     for row in rows:

@@ -34,14 +34,14 @@ class SortedKeys:
         self._index_of = index_of
         self._highest = [max(map(index_of, bucket)) for bucket in self._buckets]  # 0: to be computed when needed
 
-    def copy(self, index_of: Callable[[str], int]) -> "SortedKeys":
+    def copy(self, index_of: Callable[[str], int]) -> SortedKeys:
         """Return an independent set with the same keys. `index_of` must return the same indexes."""
         other = SortedKeys((), index_of)
         other._buckets = [bucket.copy() for bucket in self._buckets]
         other._firsts, other._highest = self._firsts.copy(), self._highest.copy()
         return other
 
-    def excerpt(self, prefix: str) -> "SortedKeys":
+    def excerpt(self, prefix: str) -> SortedKeys:
         """Return an independent set of the keys that start with the prefix, without their Raft indexes."""
         other = SortedKeys()
         other._buckets = [self._buckets[at][start:end] for at, start, end in self._spans(prefix)]

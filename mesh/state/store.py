@@ -259,7 +259,7 @@ class Store:
                 assert_never(command)
         return True
 
-    def replace(self, other: "Store") -> None:
+    def replace(self, other: Store) -> None:
         """Install a snapshot by taking over the tables of `other`, which must not be used afterwards."""
         self.catalog = other.catalog
         self.kv = other.kv

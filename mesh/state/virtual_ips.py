@@ -53,7 +53,7 @@ class VirtualIps:
             for table in (self.rows, self.departed, self._taken):
                 table.clear()
 
-    def excerpt(self, services: Iterable[str]) -> "VirtualIps":
+    def excerpt(self, services: Iterable[str]) -> VirtualIps:
         """Return a copy of the table with only the virtual IPs of `services`, whose names must be case-folded."""
         other = VirtualIps()
         other.network, other.last = self.network, self.last

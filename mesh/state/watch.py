@@ -142,7 +142,7 @@ class Registration:
     __slots__ = ("_registry", "keys", "number", "wake")
 
     def __init__(
-        self, registry: "WatchRegistry", number: int, keys: tuple[WatchKey, ...], wake: Callable[[], None]
+        self, registry: WatchRegistry, number: int, keys: tuple[WatchKey, ...], wake: Callable[[], None]
     ) -> None:
         self._registry: WatchRegistry | None = registry
         self.number = number
@@ -160,7 +160,7 @@ class Registration:
         if registry is not None:
             registry._forget(self)
 
-    def __enter__(self) -> "Registration":
+    def __enter__(self) -> Registration:
         return self
 
     def __exit__(self, *_: object) -> None:

@@ -44,7 +44,7 @@ class Propagation(msgspec.Struct, frozen=True, kw_only=True):
     is_filtered: bool = False  # a host that counts, or that is down, is hidden from the caller
     has_other_callers: bool = False  # remote clusters or users, which are not asked
 
-    def visible_to(self, authorizer: AclAuthorizer) -> "Propagation":
+    def visible_to(self, authorizer: AclAuthorizer) -> Propagation:
         """Return the result without the nodes and the services that the caller may not read.
 
         The faults of such services do not count, unless the caller may write settings that apply to all services.

@@ -15,7 +15,7 @@ from typing import Final, NamedTuple, Protocol
 import msgspec
 
 from mesh.errors import LimitExceeded, MeshError, Refused
-from mesh.model.slices import ResultT, Sliced, run_to_end
+from mesh.model.slices import Sliced, run_to_end
 from mesh.state.watch import ACL_PERMISSIONS, Registration, WatchKey, WatchRegistry
 from mesh.subscriptions.feed import Changes, Feed, Result
 from mesh.subscriptions.messages import TOPIC_BYTES_MAX, TOPICS, Rejection, Request, Subscribe, Topic, digest_of
@@ -99,7 +99,7 @@ class _Round:
         self.reauthorized: set[bytes] = set()
         self._caller_steps = 0
 
-    def metered(self, topic: Topic, steps: Sliced[ResultT]) -> Sliced[ResultT]:
+    def metered[ResultT](self, topic: Topic, steps: Sliced[ResultT]) -> Sliced[ResultT]:
         """Run the steps for a topic. Raise LimitExceeded if large topics of API callers make this round too long.
 
         Sidecars wait for the whole round. A rejected topic is read by RPC, to which overload protection applies.
@@ -184,7 +184,7 @@ class Publisher:
         self._must_authorize = True
         self._on_work()
 
-    def publish(self, now: float) -> Generator[Delivery | None, None, None]:
+    def publish(self, now: float) -> Generator[Delivery | None]:
         """Run one round, and yield its deliveries. The caller may pause at any yield, but must finish the round."""
         work = _Round()
         yield from self._release(now)

@@ -99,7 +99,7 @@ class Chain(msgspec.Struct, frozen=True):
     backend_tls: tuple[BackendTls, ...] = ()  # of a gateway's backend, the oldest first
     retries_requests: bool = False  # a resource of the service itself, not a wildcard's, retries its HTTP requests
     inherited: frozenset[str] = frozenset()  # the keys of `policies` that come from a wildcard's rule
-    dialed: "Chain | None" = None  # the same without the service's default subset, for its instances' own addresses
+    dialed: Chain | None = None  # the same without the service's default subset, for its instances' own addresses
 
 
 class TracedChain(msgspec.Struct, frozen=True):

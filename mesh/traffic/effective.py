@@ -19,7 +19,7 @@ A DestinationRule is from the first namespace that has a matching one, and there
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field, replace
 from functools import cached_property
-from typing import Self, TypeVar
+from typing import Self
 
 import msgspec
 
@@ -52,7 +52,6 @@ from mesh.traffic.service_resources import (
 from mesh.traffic.shift import Shift
 from mesh.traffic.sources import Source, Sourced, entry_source
 
-KeyT = TypeVar("KeyT")
 EntryKey = tuple[str, str]  # kind and case-folded name
 Entries = Mapping[EntryKey, ConfigEntry]
 
@@ -86,7 +85,7 @@ class TrafficConfig:
         """Return the configuration for callers in a namespace."""
         return self if namespace == self.caller_namespace else replace(self, caller_namespace=namespace)
 
-    def service(self, label: str) -> "ServiceConfig":
+    def service(self, label: str) -> ServiceConfig:
         """Return the configuration of a service, given as `name` or as a target's `namespace/name`."""
         service = parse_service(label)
         for found in self.resources.get(fold(service.name), ()):
@@ -178,7 +177,7 @@ def general_config(entry: ConfigEntry) -> Mapping[str, object]:
     return (ClusterDefaults if entry.key == CLUSTER_DEFAULTS else ProxyDefaults).of(entry).config
 
 
-def changed_keys(before: Mapping[KeyT, object], after: Mapping[KeyT, object]) -> frozenset[KeyT]:
+def changed_keys[KeyT](before: Mapping[KeyT, object], after: Mapping[KeyT, object]) -> frozenset[KeyT]:
     """Return the keys that were added, changed or removed."""
     changed = (key for key, value in after.items() if (former := before.get(key)) is not value and former != value)
     return frozenset((*changed, *(before.keys() - after.keys())))
@@ -314,9 +313,7 @@ class ServiceConfig:
             rule not in self.resources.destinations for rule in self.destination_rules
         )
 
-    def target_policy(
-        self, name: str, destination: "ServiceConfig | None", subset: str
-    ) -> Sourced[TargetPolicy] | None:
+    def target_policy(self, name: str, destination: ServiceConfig | None, subset: str) -> Sourced[TargetPolicy] | None:
         """Return the policy for the target `name` of this service's routes, which resolves to a destination's subset.
 
         `destination` is None for a peer's service.

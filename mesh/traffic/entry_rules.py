@@ -480,7 +480,7 @@ def _check_jwt_provider(body: JwtProvider) -> None:
 def _is_json(text: str) -> bool:
     try:
         json.loads(text or "null")
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return False
     return True
 

@@ -4,12 +4,10 @@
 """
 
 from collections.abc import Mapping
-from typing import TypeVar
 
 from mesh.errors import InvalidField
 from mesh.model.duration import parse_duration_ns
 
-ValueT = TypeVar("ValueT")
 INTEGER_MAX = 2**31 - 1
 
 
@@ -53,17 +51,17 @@ class Table:
         """Return the JSON object in the field `name` as a dict, or None if the field is missing or null."""
         return self.table(name).plain() if name in self else None
 
-    def table(self, name: str) -> "Table":
+    def table(self, name: str) -> Table:
         """Return the JSON object in the field `name` as a Table, which is empty if the field is missing."""
         return Table(self._values.get(name), f"{self.where}.{name}")
 
-    def tables(self, name: str) -> tuple["Table", ...]:
+    def tables(self, name: str) -> tuple[Table, ...]:
         """Return the list of JSON objects in the field `name` as Tables, or () if the field is missing."""
         return tuple(
             Table(item, f"{self.where}.{name}[{position}]") for position, item in enumerate(self._list(name, object))
         )
 
-    def named_tables(self, name: str) -> dict[str, "Table"]:
+    def named_tables(self, name: str) -> dict[str, Table]:
         """Return the field `name`, a map whose values are JSON objects (such as `Subsets`), as a dict of Tables."""
         values = self._values.get(name) or {}
         if not isinstance(values, Mapping):
@@ -122,7 +120,7 @@ class Table:
             raise InvalidField(f"{self.where}.{name}", "must be an object whose values are all strings", " ")
         return tuple((key, str(value)) for key, value in values.items())
 
-    def _list(self, name: str, kind: type[ValueT]) -> list[ValueT]:
+    def _list[ValueT](self, name: str, kind: type[ValueT]) -> list[ValueT]:
         value = self._values.get(name)
         if value is None:
             return []
@@ -139,10 +137,10 @@ class LenientTable(Table):
     def __init__(self, values: object, where: str = "") -> None:
         super().__init__(values if isinstance(values, Mapping) else None, where)
 
-    def table(self, name: str) -> "LenientTable":
+    def table(self, name: str) -> LenientTable:
         return LenientTable(self._values.get(name))
 
-    def tables(self, name: str) -> tuple["LenientTable", ...]:
+    def tables(self, name: str) -> tuple[LenientTable, ...]:
         items = self._values.get(name)
         return tuple(LenientTable(one) for one in items if isinstance(one, Mapping)) if isinstance(items, list) else ()
 

@@ -7,7 +7,6 @@ refer to that service, and the services with L7 intentions.
 import re
 from collections.abc import Hashable, Iterable, Mapping, Set
 from functools import cached_property
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -31,7 +30,6 @@ from mesh.traffic.service_resources import RouteSet, ServiceResources, parse_ser
 
 Key = tuple[str, str]  # kind and name
 
-ItemT = TypeVar("ItemT")
 
 EXPORTED = "exported-services"
 
@@ -74,7 +72,7 @@ def _routed_services(config: TrafficConfig, kinds: Iterable[str]) -> dict[str, f
     return found
 
 
-def _index(named: Iterable[tuple[ItemT, Iterable[str]]]) -> dict[str, list[ItemT]]:
+def _index[ItemT](named: Iterable[tuple[ItemT, Iterable[str]]]) -> dict[str, list[ItemT]]:
     """Return the items by each of their names."""
     found: dict[str, list[ItemT]] = {}
     for item, names in named:

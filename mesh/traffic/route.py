@@ -7,7 +7,6 @@ matches, the response is 404 with the flag NR. Header edits apply in this order:
 
 from collections.abc import Callable
 from functools import cached_property
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -40,7 +39,7 @@ class RegexRewrite(msgspec.Struct, frozen=True):
     substitution: str
 
     @classmethod
-    def of_whole_path(cls, pattern: str, substitution: str) -> "RegexRewrite":
+    def of_whole_path(cls, pattern: str, substitution: str) -> RegexRewrite:
         """Return a rewrite that replaces the whole path if `pattern` matches a part of it, as nginx's does."""
         return cls(f"^.*?(?:{pattern}).*$", substitution)
 
@@ -146,11 +145,11 @@ class Rule(msgspec.Struct, frozen=True):
         return tuple(one for one in (self.login, self.source_ranges, self.basic_auth, self.ext_authz) if one)
 
     @property
-    def side_targets(self) -> "tuple[SideTarget, ...]":
+    def side_targets(self) -> tuple[SideTarget, ...]:
         """The settings of the rule's filters that call a `target` at a `port`."""
         return (*self.mirrors, *(one for one in (self.ext_authz, self.error_service) if one is not None))
 
-    def with_side_targets(self, renamed: Callable[[str, int], tuple[str, int]]) -> "Rule":
+    def with_side_targets(self, renamed: Callable[[str, int], tuple[str, int]]) -> Rule:
         """Return the rule with another target and port for each of those."""
         if not self.side_targets:
             return self
@@ -163,10 +162,11 @@ class Rule(msgspec.Struct, frozen=True):
 
 
 SideTarget = Mirror | ExtAuthzProvider | ErrorService
-_SideT = TypeVar("_SideT", Mirror, ExtAuthzProvider, ErrorService)
 
 
-def _at(settings: _SideT, renamed: Callable[[str, int], tuple[str, int]]) -> _SideT:
+def _at[SideT: (Mirror, ExtAuthzProvider, ErrorService)](
+    settings: SideT, renamed: Callable[[str, int], tuple[str, int]]
+) -> SideT:
     target, port = renamed(settings.target, settings.port)
     return replace(settings, target=target, port=port)
 

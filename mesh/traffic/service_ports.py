@@ -1,7 +1,6 @@
 """Selection of routes by service port, which can differ from the port of the local listener."""
 
 from collections.abc import Iterable, Iterator
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -10,8 +9,6 @@ from mesh.traffic.ports import Port
 from mesh.traffic.route import RouteTable, Rule
 from mesh.traffic.tcp_route import TcpRule
 
-RuleT = TypeVar("RuleT", Rule, TcpRule)
-
 
 def for_port(table: RouteTable, port: Port, *, by_number: bool = True) -> RouteTable:
     """Return the route table with only the rules for this port of the service. See `rules_for_port`."""
@@ -19,7 +16,9 @@ def for_port(table: RouteTable, port: Port, *, by_number: bool = True) -> RouteT
     return replace(table, hosts=tuple(hosts))
 
 
-def rules_for_port(rules: Iterable[RuleT], port: Port, *, by_number: bool = True) -> Iterator[RuleT]:
+def rules_for_port[RuleT: (Rule, TcpRule)](
+    rules: Iterable[RuleT], port: Port, *, by_number: bool = True
+) -> Iterator[RuleT]:
     """Yield the rules that apply to this port of the service, without their port conditions.
 
     A condition on the name or the number matches if the port has no name or no known number. Without `by_number`, the

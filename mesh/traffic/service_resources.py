@@ -106,7 +106,7 @@ class ServiceResources(msgspec.Struct, frozen=True, dict=True):
     tcp_routes: tuple[TcpRouteSet, ...] = ()
     selected: tuple[SelectedPolicy, ...] = ()
     backend_tls: tuple[BackendTls, ...] = ()
-    inherited: tuple["ServiceResources", ...] = ()  # from wildcards and a ServiceEntry, the most specific first
+    inherited: tuple[ServiceResources, ...] = ()  # from wildcards and a ServiceEntry, the most specific first
     names_subsets: bool = False  # a resource other than a Canary routes to a subset
     definitions: tuple[HostDefinition, ...] = ()  # of an external host
     operator_namespaces: tuple[str, ...] = ()  # likewise

@@ -1,12 +1,8 @@
 """The origin of a configuration value: the resource or config entry that set it."""
 
-from typing import Generic, TypeVar
-
 import msgspec
 
 from mesh.model.config_entry import ConfigEntry
-
-ValueT_co = TypeVar("ValueT_co", covariant=True)
 
 
 class Source(msgspec.Struct, frozen=True):
@@ -20,7 +16,7 @@ class Source(msgspec.Struct, frozen=True):
         return f"{self.kind} {self.namespace}/{self.name}" if self.namespace else f"{self.kind} {self.name}"
 
 
-class Sourced(msgspec.Struct, Generic[ValueT_co], frozen=True):
+class Sourced[ValueT_co](msgspec.Struct, frozen=True):
     """A value and the source that set it. A default value has no source."""
 
     value: ValueT_co

@@ -51,7 +51,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     retries_denied: int = 0
     limited: int = 0
 
-    def __add__(self, other: "Counts") -> "Counts":
+    def __add__(self, other: Counts) -> Counts:
         return Counts(
             self.requests + other.requests,
             self.failed + other.failed,
@@ -69,7 +69,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
             self.limited + other.limited,
         )
 
-    def since(self, before: "Counts") -> "Counts":
+    def since(self, before: Counts) -> Counts:
         """Return the increase in each counter since the earlier counts `before`.
 
         If the number of requests or denials has decreased, the counters were reset, and the current counts are
@@ -126,7 +126,7 @@ class Stalled(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     ages: tuple[int, ...] = ()
     oldest_s: float = 0.0
 
-    def __add__(self, other: "Stalled") -> "Stalled":
+    def __add__(self, other: Stalled) -> Stalled:
         return Stalled(ages=added(self.ages, other.ages), oldest_s=max(self.oldest_s, other.oldest_s))
 
 

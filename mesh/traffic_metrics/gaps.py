@@ -28,7 +28,7 @@ class Gap(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     is_idle: bool = False
     has_resumed: bool = False
 
-    def __add__(self, other: "Gap") -> "Gap":
+    def __add__(self, other: Gap) -> Gap:
         """Add the gap that another host has. The edge works while it works on any host."""
         latest, earlier = sorted((self, other), key=lambda gap: gap.seconds)
         is_same_stop = earlier.seconds - latest.seconds < _LASTING_S

@@ -39,7 +39,7 @@ class RouteCounts(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     rate: float = 0.0
     extra_ms: float = 0.0  # also only there: the part of `total_ms` beyond the normal, if the route has slowed down
 
-    def __add__(self, other: "RouteCounts") -> "RouteCounts":
+    def __add__(self, other: RouteCounts) -> RouteCounts:
         counts, total_ms = self.counts + other.counts, self.total_ms + other.total_ms
         rate, extra_ms = self.rate + other.rate, self.extra_ms + other.extra_ms
         return RouteCounts(key=self.key, counts=counts, total_ms=total_ms, rate=rate, extra_ms=extra_ms)

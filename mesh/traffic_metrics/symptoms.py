@@ -63,7 +63,7 @@ class Symptoms:
         """The failures beyond the normal error rate, even if they may be chance."""
         return max(self.failed, self.counts.failed - self.calls * trends.failed_share(self.normal.counts))
 
-    def lasts(self, *, delay_ms: float = 0.0, upstreams: Sequence["Symptoms"] = ()) -> bool:
+    def lasts(self, *, delay_ms: float = 0.0, upstreams: Sequence[Symptoms] = ()) -> bool:
         """Return whether failures or a delay have lasted, and are not over. Those of `upstreams` do not count.
 
         A rarely used edge needs them in each poll that has calls.

@@ -35,7 +35,7 @@ class Period(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     counts: Counts = NOTHING
     seconds: float = WINDOW_S
 
-    def __add__(self, other: "Period") -> "Period":
+    def __add__(self, other: Period) -> Period:
         """Add the calls that another host made at the same time."""
         return Period(counts=self.counts + other.counts, seconds=max(self.seconds, other.seconds))
 
@@ -54,7 +54,7 @@ class Trend(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
     gap: Gap = Gap()
     calls_since_failure: int | None = None
 
-    def __add__(self, other: "Trend") -> "Trend":
+    def __add__(self, other: Trend) -> Trend:
         if self.recent is None or other.recent is None:
             known = other if self.recent is None else self
             return replace(known, gap=Gap(), calls_since_failure=None)  # the unknown one may have calls

@@ -27,7 +27,7 @@ class Project(msgspec.Struct, frozen=True, kw_only=True):
     services: dict[str, dict[str, Any]] = {}
     networks: dict[str, dict[str, Any] | None] = {}
 
-    def with_runtime(self, names: Iterable[str]) -> "Project":
+    def with_runtime(self, names: Iterable[str]) -> Project:
         changed = {name: self.services[name] | {"runtime": RUNTIME} for name in names}
         return msgspec.structs.replace(self, services=self.services | changed)
 

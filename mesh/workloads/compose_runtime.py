@@ -62,7 +62,7 @@ def _services(text: str) -> list[tuple[str, yaml.MappingNode]]:
             for _, name, service in _entries(services)
             if key.value == "services" and list(_entries(service))
         ]
-    except (yaml.YAMLError, RecursionError):
+    except yaml.YAMLError, RecursionError:
         return []
 
 

@@ -14,7 +14,7 @@ class CrashLoop(msgspec.Struct, frozen=True, kw_only=True):
     count: int = 0
     last_at: float = 0.0
 
-    def after_crash(self, now: float) -> "CrashLoop":
+    def after_crash(self, now: float) -> CrashLoop:
         return CrashLoop(count=self._count_at(now) + 1, last_at=now)
 
     def is_ongoing(self, now: float) -> bool:

@@ -124,7 +124,7 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
         """Return the services to which any alias leads."""
         return {target for definition in self.definitions.values() for target in definition.labels.upstreams.values()}
 
-    def with_containers(self, containers: Iterable[Deployed]) -> "AddedProject":
+    def with_containers(self, containers: Iterable[Deployed]) -> AddedProject:
         """Return the record after a look at all its containers. A restart of an old one changes nothing."""
         replicas = sorted(
             (container for container in containers if not container.labels.is_one_off),
@@ -144,7 +144,7 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
             }
         )
 
-    def with_command(self, declared: Mapping[str, Labels], optional: Collection[str] = ()) -> "AddedProject":
+    def with_command(self, declared: Mapping[str, Labels], optional: Collection[str] = ()) -> AddedProject:
         """Return the record after `mesh compose add`. The `optional` services, of profiles, wait for a deployment.
 
         A container keeps its name until it is replaced, so the callers of that name stay until then.
@@ -161,7 +161,7 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
             {name: definition for name, definition in result.definitions.items() if name in declared or definition.seen}
         )
 
-    def changes_since(self, former: "AddedProject") -> Iterator[str]:
+    def changes_since(self, former: AddedProject) -> Iterator[str]:
         """Yield a line for each list of callers and each alias that differs."""
         for name in sorted(self.names() | former.names()):
             if (callers := self.effects(name).callers) != former.effects(name).callers:
@@ -195,7 +195,7 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
                             "apply the files with `mesh compose add`"
                         )
 
-    def _defining(self, new: Mapping[str, Labels]) -> "AddedProject":
+    def _defining(self, new: Mapping[str, Labels]) -> AddedProject:
         definitions, version = dict(self.definitions), self.version
         for name, labels in new.items():
             former = definitions.get(name) or Definition(labels=replace(labels, upstreams={}))
@@ -208,7 +208,7 @@ class AddedProject(msgspec.Struct, frozen=True, kw_only=True):
             version = max((version, *versions.values()))
         return replace(self._keeping(definitions), version=version)
 
-    def _keeping(self, definitions: dict[str, Definition]) -> "AddedProject":
+    def _keeping(self, definitions: dict[str, Definition]) -> AddedProject:
         result = replace(self, definitions=definitions)
         return replace(result, retired=tuple(sorted({*self.retired, *self.names()} - result.names())))
 

@@ -18,7 +18,7 @@ class UnitFailure(msgspec.Struct, frozen=True, kw_only=True):
     exit_status: int = 0  # `ExecMainStatus`: an exit status, or the number of a signal
     restarts: int = 0  # `NRestarts`
 
-    def after_state(self, result: str, exit_status: int, restarts: int, *, is_down: bool) -> "UnitFailure":
+    def after_state(self, result: str, exit_status: int, restarts: int, *, is_down: bool) -> UnitFailure:
         """Take over systemd's properties. `is_down` is true between two runs."""
         is_cancelled_start = result == "signal" and not exit_status  # `systemctl stop` has ended an ExecStartPre
         if result not in _NO_FAILURES and not is_cancelled_start:

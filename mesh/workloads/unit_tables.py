@@ -36,12 +36,12 @@ class UnitTables(msgspec.Struct, frozen=True, kw_only=True):
             preserves_source_ip=self.preserves_source_ip,
         )
 
-    def has_layout_of(self, former: "UnitTables") -> bool:
+    def has_layout_of(self, former: UnitTables) -> bool:
         if len(self.units) != len(former.units) or replace(self, units=former.units) != former:
             return False
         return all(_layout(old) == _layout(new) for old, new in self._changed_units(former))
 
-    def changes(self, former: "UnitTables", *, is_owned: bool) -> str:
+    def changes(self, former: UnitTables, *, is_owned: bool) -> str:
         """Return the commands that update a table with the same layout."""
         changed = list(self._changed_units(former))
         moved = [new for old, new in changed if old.cgroup != new.cgroup]
@@ -58,7 +58,7 @@ class UnitTables(msgspec.Struct, frozen=True, kw_only=True):
             commands += rules or f"delete chain {_CHAIN}\n"  # every packet would pass an empty one
         return commands
 
-    def _changed_units(self, former: "UnitTables") -> Iterator[tuple[UnitPorts, UnitPorts]]:
+    def _changed_units(self, former: UnitTables) -> Iterator[tuple[UnitPorts, UnitPorts]]:
         return ((old, new) for old, new in zip(former.units, self.units, strict=True) if old != new)
 
 

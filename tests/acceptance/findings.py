@@ -30,7 +30,7 @@ def difference(output: str, expected: Iterable[str], concerns: Callable[[dict], 
     """Describe how the output of `mesh check -format=json` differs from `expected`, or return "" if it does not."""
     try:
         shown = list(filter(concerns, shown_findings(output)))
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         return f"mesh check printed no findings:\n{output}"
     found, wanted = Counter(map(_label, shown)), Counter(expected)
     if found == wanted:

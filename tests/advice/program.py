@@ -26,7 +26,7 @@ POOL_SIZE = 2
 
 settings: dict = {}
 failing: set[str] = set()  # the versions that fail every call
-clients: dict[tuple[str, str, int, str], "Client"] = {}
+clients: dict[tuple[str, str, int, str], Client] = {}
 
 
 class Denied(Exception):

@@ -60,7 +60,6 @@ def test_a_tag_is_the_version(sources):
 def test_an_archive_has_the_version_of_its_commit(sources, tmp_path):
     git(sources, "archive", "--prefix=archive/", f"--output={tmp_path}/archive.tar", "HEAD")
     with tarfile.open(tmp_path / "archive.tar") as archive:
-        archive.extraction_filter = lambda member, _: member  # it is ours; `extractall` takes a filter from 3.11.4 on
         archive.extractall(tmp_path)
     assert version(tmp_path / "archive") == version(sources)
 

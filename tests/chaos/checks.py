@@ -123,7 +123,7 @@ class Usage:
     calls_per_s: float
 
     @classmethod
-    def of(cls, cluster: SecuredCluster) -> "Usage":
+    def of(cls, cluster: SecuredCluster) -> Usage:
         def calls() -> float:
             pages = (server.get("/v1/agent/metrics?format=prometheus").decode() for server in cluster.servers)
             return sum(
@@ -135,7 +135,7 @@ class Usage:
         files = {name: len(os.listdir(f"/proc/{pid}/fd")) for name, pid in _processes(cluster).items()}
         return cls(memory_mib(cluster), files, (calls() - before) / RATE_WINDOW_S)
 
-    def excess_over(self, rest: "Usage") -> str:
+    def excess_over(self, rest: Usage) -> str:
         """Return a resource that has not returned to its level at rest, or ""."""
         if self.calls_per_s > rest.calls_per_s + CALLS_SLACK_PER_S:
             return f"the servers receive {self.calls_per_s:.1f} calls a second, and {rest.calls_per_s:.1f} at rest"

@@ -56,7 +56,7 @@ def concurrently(actions: Iterable[Callable[[], object]]) -> None:
 class Agent(AgentProcess):
     """An agent on a host of its own, whose API is called with the management token."""
 
-    def __init__(self, name: str, host: Host, cluster: "SecuredCluster", sources: Path) -> None:
+    def __init__(self, name: str, host: Host, cluster: SecuredCluster, sources: Path) -> None:
         self._folder = Path("/run/hosts", name)
         for part in ("etc", "systemd"):
             (self._folder / part).mkdir(parents=True)
@@ -155,7 +155,7 @@ class Agent(AgentProcess):
         with self._clock.open("r+b") as file:
             file.write(struct.pack("q", seconds))
 
-    def drop(self, sources: list["Agent"], destinations: list["Agent"]) -> None:
+    def drop(self, sources: list[Agent], destinations: list[Agent]) -> None:
         """Replace the host's firewall with one that drops the packets from and to these hosts."""
         rules = ["table ip chaos", "delete table ip chaos", "table ip chaos {"]
         for hook, field, peers in (("input", "saddr", sources), ("output", "daddr", destinations)):

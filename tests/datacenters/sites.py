@@ -64,7 +64,7 @@ class SiteAgent(AgentProcess):
         """Run a command against this agent, and return its output."""
         return GatewayMesh(self).command(*arguments, status=status)
 
-    def wait_using(self, proxy_id: str, site: "Site") -> None:
+    def wait_using(self, proxy_id: str, site: Site) -> None:
         """Wait until a sidecar or gateway has endpoints at a site's current gateways, and at none of its former."""
 
         def used() -> set[str]:
@@ -132,7 +132,7 @@ class Caller:
         """Return the ID of the instance that responds, or else the status, which is 0 without a response."""
         try:
             status, body = get(self.agent.address, self.port, path=path)
-        except (OSError, AssertionError):
+        except OSError, AssertionError:
             return 0
         return body.decode() if status == 200 else status
 
@@ -265,7 +265,7 @@ class Site(Cluster):
         allowed = [{"Action": "allow", **one} for one in sources]
         self.server.apply({"Kind": "service-intentions", "Name": destination, "Sources": allowed})
 
-    def export(self, service: str, *peers: "Site") -> None:
+    def export(self, service: str, *peers: Site) -> None:
         services = [{"Name": service, "Consumers": [{"Peer": one.name} for one in peers]}]
         self.server.apply({"Kind": "exported-services", "Name": "default", "Services": services})
 
@@ -275,7 +275,7 @@ class Site(Cluster):
         config = {"PrivateKeyType": "ec", "PrivateKeyBits": 256 if bits == 384 else 384}
         self.server.put("/v1/connect/ca/configuration", {"Provider": "consul", "Config": config})
 
-    def wait_link(self, other: "Site", *, is_up: bool) -> None:
+    def wait_link(self, other: Site, *, is_up: bool) -> None:
         """Wait until this site reports that its link to the other works, or that it has a problem."""
 
         def rows() -> list[dict]:
@@ -291,7 +291,7 @@ class Site(Cluster):
 
         self.server.wait(lambda: text in report(), report)
 
-    def peering_state(self, other: "Site") -> str:
+    def peering_state(self, other: Site) -> str:
         return self.server.read(f"/v1/peering/{other.name}").get("State", "")
 
 

@@ -170,7 +170,7 @@ class Lab(ExitStack):
             while not stopping.wait(0.1):
                 try:
                     statuses.append(get(agent.address, UPSTREAM_PORT)[0])
-                except (OSError, AssertionError):
+                except OSError, AssertionError:
                     statuses.append(0)
 
         caller = threading.Thread(target=call)

@@ -36,9 +36,10 @@ def server_with_data(
     """Unpack a recorded data directory and return its server, not yet started, dated that long after the recording."""
     agent = DatedAgent(name, folder, *SERVER, settings=settings)
     with tarfile.open(archive_path) as archive:
-        archive.extraction_filter = lambda member, _: member  # it is ours; `extractall` takes a filter from 3.11.4 on
         # The crash check would take the recorded log for this test's.
-        archive.extractall(folder, [member for member in archive if not member.name.endswith("/worker.log")])
+        archive.extractall(
+            folder, [member for member in archive if not member.name.endswith("/worker.log")], filter="fully_trusted"
+        )
         agent.starts_at_s = archive.getmember("data").mtime + days_later * 86400
     (folder / "data").rename(agent.data_dir)
     return agent

@@ -176,7 +176,7 @@ class World:
             try:
                 connection.request("GET", "/")
                 return connection.getresponse().status == 200
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return False
             finally:
                 connection.close()
@@ -196,7 +196,7 @@ class World:
         def holds() -> bool:
             try:
                 return bool(condition())
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return False
 
         wait_until(holds, why=lambda: self.agent.log.read_text()[-3000:])

@@ -58,7 +58,7 @@ def register(agent, name, instance, port, token=ROOT_TOKEN, upstreams=(), **meta
 def statuses(agent):
     try:
         return [ask(agent, "GET", "/", token="", port=port)[0] for port in PORTS.values()]
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return []
 
 

@@ -56,7 +56,7 @@ class Writer:
         with self._between:
             self.agent = agent
 
-    def __enter__(self) -> "Writer":
+    def __enter__(self) -> Writer:
         self._thread.start()
         return self
 

@@ -86,7 +86,7 @@ def status_of(connection: http.client.HTTPConnection) -> int:
         connection.request("GET", "/v1/status/leader")
         response = connection.getresponse()
         response.read()
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         connection.close()
         return 0
     return response.status

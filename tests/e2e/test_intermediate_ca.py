@@ -36,7 +36,7 @@ def is_served(connect):
     try:
         with connect() as connection:
             return get("", 0, peer=Peer(connection))[0] == 200
-    except (ssl.SSLError, ConnectionError, AssertionError):
+    except ssl.SSLError, ConnectionError, AssertionError:
         return False
 
 

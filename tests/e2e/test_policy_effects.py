@@ -46,7 +46,7 @@ def server(mesh):
 def is_closed(mesh, service: str) -> bool:
     try:
         mesh.ask(of=service)
-    except (OSError, http.client.HTTPException):
+    except OSError, http.client.HTTPException:
         return True
     return False
 
@@ -84,7 +84,7 @@ def test_a_tcp_connection_from_before_a_resource_does_not_bypass_it(mesh, kind, 
             try:
                 connection.request("GET", "/admin", headers=forged)
                 return Answer(connection.getresponse()).status
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return 0
 
         assert status() == 200
@@ -105,7 +105,7 @@ def test_a_tcp_connection_from_before_a_policy_is_closed_once_envoy_has_drained_
             try:
                 connection.request("GET", "/admin")
                 return Answer(connection.getresponse()).status
-            except (OSError, http.client.HTTPException):
+            except OSError, http.client.HTTPException:
                 return 0
 
         assert status() == 200

@@ -97,7 +97,7 @@ def test_stored_policies_are_enforced_and_an_invalid_allow_policy_admits_no_call
     def status(service: str, path: str = "/") -> int:
         try:
             return get("127.0.0.1", UPSTREAM_PORTS[service], path=path)[0]
-        except (OSError, AssertionError):
+        except OSError, AssertionError:
             return 0
 
     def decision(service: str, path: str = "/") -> int:

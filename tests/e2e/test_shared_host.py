@@ -33,7 +33,7 @@ class Host(AgentProcess):
             connection.request(method, path, None if body is None else json.dumps(body), {"X-Consul-Token": token})
             response = connection.getresponse()
             return response.status, response.read().decode()
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0, ""
         finally:
             connection.close()

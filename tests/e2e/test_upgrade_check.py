@@ -51,7 +51,7 @@ def status_of(agent, path):
         try:
             connection.request("GET", path)
             return connection.getresponse().status
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0
 
 

@@ -305,7 +305,7 @@ def test_a_transparent_caller_reaches_the_addresses_and_names_of_destinations_th
                     peer = Peer(sock)
                     peer.send(f"GET {path} HTTP/1.1\r\nHost: {name}\r\n\r\n".encode())
                     head, body = peer.read_message()
-            except (OSError, AssertionError):
+            except OSError, AssertionError:
                 return None
             return json.loads(body)["server"] if b" 200 " in head else int(head.split()[1])
 

@@ -75,7 +75,7 @@ class World:
         try:
             with self.connect(name, 443 if tls else port, at=at, sni=name if tls else None) as peer:
                 return exchange(peer, name, path)
-        except (OSError, AssertionError):
+        except OSError, AssertionError:
             return CLOSED, {}
 
     def expect(self, status, name, path="/", *, seen=None, **options):

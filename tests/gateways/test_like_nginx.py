@@ -490,7 +490,7 @@ def result(address, sent):
             return observed(stack.enter_context(http.client.HTTPResponse(connection)), sent)
         except TimeoutError:
             return {"status": "timeout"}
-        except (ssl.SSLError, ConnectionError):
+        except ssl.SSLError, ConnectionError:
             return {"status": None}
 
 

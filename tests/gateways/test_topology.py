@@ -100,7 +100,7 @@ def haproxy(mesh, folder, ports, options, server_options=""):
             connection.request("GET", "/", headers={"host": host, **(headers or {})})
             response = connection.getresponse()
             return json.load(response) if response.status == 200 else None
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return None
         finally:
             connection.close()

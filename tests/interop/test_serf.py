@@ -36,7 +36,7 @@ LOSS_S = 12.0
 
 
 @contextmanager
-def serf_agent(name: str, host: str, folder: Path, *arguments: str, join: str | None = None) -> Iterator["Serf"]:
+def serf_agent(name: str, host: str, folder: Path, *arguments: str, join: str | None = None) -> Iterator[Serf]:
     command = ["serf", "agent", f"-node={name}", f"-bind={host}:7946", f"-rpc-addr={host}:7373", "-profile=lan"]
     # Retried, for the agent to join may not listen yet.
     command += [f"-retry-join={join}", "-retry-interval=200ms"] if join else []
@@ -237,14 +237,14 @@ async def test_five_mesh_and_five_serf_agents_interoperate(tmp_path):
             nursery.cancel_scope.cancel()
 
 
-async def everyone_sees(meshes: list[GossipDriver], serfs: list["Serf"], names: list[str], wanted: str) -> None:
+async def everyone_sees(meshes: list[GossipDriver], serfs: list[Serf], names: list[str], wanted: str) -> None:
     for mesh in meshes:
         await until(lambda mesh=mesh: all(status(mesh, name) == wanted for name in names), timeout_s=LIMIT_S)
     for serf in serfs:
         await serf.wait_members(names, wanted)
 
 
-async def change_tags(meshes: list[GossipDriver], serfs: list["Serf"]) -> None:
+async def change_tags(meshes: list[GossipDriver], serfs: list[Serf]) -> None:
     meshes[0].set_tags({"side": "python", "dc": "dc2"})
     assert await serfs[1].run("tags", "-set", "side=gopher") == 0
     await serfs[2].wait_members(["mesh1"], "alive", dc="dc2")
@@ -254,7 +254,7 @@ async def change_tags(meshes: list[GossipDriver], serfs: list["Serf"]) -> None:
     )
 
 
-async def speak(meshes: list[GossipDriver], serfs: list["Serf"], heard: dict[str, list[GossipEvent]]) -> None:
+async def speak(meshes: list[GossipDriver], serfs: list[Serf], heard: dict[str, list[GossipEvent]]) -> None:
     """User events and queries, both ways."""
     assert await serfs[0].run("event", "deploy", "1") == 0
     meshes[0].fire_event("restart", b"2")
@@ -282,7 +282,7 @@ async def speak(meshes: list[GossipDriver], serfs: list["Serf"], heard: dict[str
         await serfs[0].wait_response("mesh2", "disk", b"42 percent")
 
 
-async def rotate_keys(meshes: list[GossipDriver], serfs: list["Serf"]) -> None:
+async def rotate_keys(meshes: list[GossipDriver], serfs: list[Serf]) -> None:
     """Each side takes a step; the commands fail when one member does not follow."""
     assert await serfs[0].run("keys", f"-install={text(NEW_KEY)}") == 0
     used = await meshes[0].query("_serf_use-key", encode_key_request(NEW_KEY), wants_ack=True, relay_factor=2)

@@ -127,7 +127,7 @@ class Host:
     def reaches_api(self) -> bool:
         try:
             return bool(fetch(self.address, UPSTREAM_PORT))
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def set_maintenance(self, is_on: bool) -> None:

@@ -189,7 +189,7 @@ class Converted:
             connection.request(method, path, headers=headers)
             response = connection.getresponse()
             return response.status, response.getheader("x-backend", "")
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return 0, ""
         finally:
             connection.close()

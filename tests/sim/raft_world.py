@@ -484,7 +484,7 @@ class World:
         host, node = self.hosts[name], self.node(name)
         try:
             index = node.propose(data, self.clock(host))
-        except (NotLeader, LimitExceeded):
+        except NotLeader, LimitExceeded:
             return None
         host.proposals[index] = (node.term, data, answer)
         self._pump(host)
@@ -523,7 +523,7 @@ class World:
         host = self.hosts[name]
         try:
             self.node(name).propose_configuration(wanted, self.clock(host))
-        except (NotLeader, Refused):
+        except NotLeader, Refused:
             return False
         self._pump(host)
         return True
@@ -540,7 +540,7 @@ class World:
         host = self.hosts[name]
         try:
             self.node(name).transfer_leadership(target, self.clock(host))
-        except (NotLeader, Refused):
+        except NotLeader, Refused:
             return False
         self._pump(host)
         return True

@@ -83,7 +83,7 @@ class Server(Replica):
         self.is_cut_off = False
         self.links: dict[Stream, Link] = {}
 
-    def from_snapshot(self) -> "Server":
+    def from_snapshot(self) -> Server:
         """Return this server as it restarts from a Raft snapshot of its state."""
         restarted = Server()
         restarted.applied = self.applied

@@ -62,7 +62,6 @@ def extract(commit: str, target: Path) -> None:
     archive = subprocess.run(["git", "-C", ROOT, "archive", "--format=tar", commit], capture_output=True, check=False)
     assert archive.returncode == 0, archive.stderr.decode()
     with tarfile.open(fileobj=BytesIO(archive.stdout)) as sources:
-        sources.extraction_filter = lambda member, _: member  # it is ours; `extractall` takes a filter from 3.11.4 on
         sources.extractall(target)
 
 

@@ -136,7 +136,7 @@ def grant(*, accessor: str, permission: str, name: str, prefix: bool, **_: objec
     click.echo(f"{accessor} has {permission}{f' on {name!r}' if name else ''} through its policy {policy_name}.")
 
 
-def _fail_if_denied(api: Api, accessor: str, rule: "Rule") -> None:
+def _fail_if_denied(api: Api, accessor: str, rule: Rule) -> None:
     """Exit with an error if the newly granted `rule` has no effect, because another policy of the token denies it."""
     from agent.common.definitions.acl_rules import policy_rules
 

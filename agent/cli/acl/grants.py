@@ -1,7 +1,6 @@
 """The flags that attach policies, roles and identities to tokens and roles, and their JSON form."""
 
 from collections.abc import Callable, Iterable, Sequence
-from typing import TypeVar
 
 import click
 
@@ -9,8 +8,6 @@ from agent.cli.acl.output import Row, row_of, rows_of
 from agent.cli.acl.ready_roles import READY_ROLES, create_missing_roles
 from agent.cli.common.client import Api, CallFailed, Json
 from agent.cli.common.value_file import read_value
-
-F = TypeVar("F", bound=Callable[..., object])
 
 _LINKS = {"policy": "Policies", "role": "Roles"}
 _FLAGS = {
@@ -24,7 +21,7 @@ _FLAGS = {
 }
 
 
-def grant_flags(*, roles: bool, append: bool = False) -> Callable[[F], F]:
+def grant_flags[F: Callable[..., object]](*, roles: bool, append: bool = False) -> Callable[[F], F]:
     """Return a decorator that adds the flags for attaching policies and identities to a token or role.
 
     If `roles` is true, the flags for attaching roles are included. If `append` is true, each flag also gets an

@@ -268,7 +268,7 @@ class Api:
         else:
             try:
                 is_cut = self.attempt("GET", "/v1/acl/mode").json()["Mode"] == "deny"
-            except (CallFailed, ValueError, LookupError, TypeError):
+            except CallFailed, ValueError, LookupError, TypeError:
                 return  # Consul
         if is_cut:
             click.echo(f"Note: results may be filtered by ACLs{_TOKEN_HINT}", err=True)

@@ -23,5 +23,5 @@ def find_failing_hop(api: Api, caller: str, service: str) -> FailingHop | None:
     try:
         query_params = {"source": caller, "destination": service}
         return failing_hop(api.attempt("POST", "/v1/resources/explanation", query_params).json())
-    except (CallFailed, ValueError):
+    except CallFailed, ValueError:
         return None

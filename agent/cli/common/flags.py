@@ -2,14 +2,12 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import click
 
 from agent.cli.registry import NOT_HERE
 from agent.system.variables import variable_names
-
-F = TypeVar("F", bound=Callable[..., object])
 
 # Usage errors exit with 1, as in Consul. Some commands use 2 to report a result.
 click.UsageError.exit_code = 1
@@ -187,7 +185,7 @@ class Pair(click.ParamType[tuple[str, str]]):
         return key, text
 
 
-def format_flag(function: F) -> F:
+def format_flag[F: Callable[..., object]](function: F) -> F:
     """Add the `-format` flag (pretty or json) to a command, which receives it as the argument `output_format`."""
     return click.option(
         "-format",
@@ -198,7 +196,7 @@ def format_flag(function: F) -> F:
     )(function)
 
 
-def json_only_flag(function: F) -> F:
+def json_only_flag[F: Callable[..., object]](function: F) -> F:
     """Add `-format=json` to a read that prints nothing else, so that scripts can pass the flag to every read."""
     choice = click.Choice(["json"])
     return click.option("-format", type=choice, expose_value=False, help="Output: always json.")(function)
@@ -251,12 +249,12 @@ API_FLAGS = {
 }
 
 
-def api_flags(function: F) -> F:
+def api_flags[F: Callable[..., object]](function: F) -> F:
     """Add the common HTTP API flags to a command. `client.connect` reads them from click's context."""
     return _with_api_flags(function, API_FLAGS)
 
 
-def namespaced_api_flags(help_text: str) -> Callable[[F], F]:
+def namespaced_api_flags[F: Callable[..., object]](help_text: str) -> Callable[[F], F]:
     """Return a decorator like `api_flags` for commands on resources, where `-n` and `-namespace` are kubectl's flag.
 
     The command receives the value as the argument `of_namespace`.
@@ -266,7 +264,7 @@ def namespaced_api_flags(help_text: str) -> Callable[[F], F]:
     return lambda function: option(_with_api_flags(function, flags))
 
 
-def _with_api_flags(function: F, flags: dict[str, ApiFlag]) -> F:
+def _with_api_flags[F: Callable[..., object]](function: F, flags: dict[str, ApiFlag]) -> F:
     for name, flag in reversed(flags.items()):
         is_switch = name == "stale" or None
         function = click.option(f"-{name}", cls=ApiOption, is_flag=is_switch, help=flag.help_text())(function)

@@ -20,7 +20,7 @@ def folder_id(folder: Path) -> str:
     file = folder / ID_FILE
     try:
         found = _CONTENT.fullmatch(file.read_text("utf-8", "replace").strip())
-    except (FileNotFoundError, NotADirectoryError):
+    except FileNotFoundError, NotADirectoryError:
         return ""
     except OSError as error:
         raise ConfigError(f"cannot read {file}: {error.strerror}") from error

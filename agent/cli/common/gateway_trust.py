@@ -2,16 +2,16 @@
 
 import hashlib
 import ssl
+from collections.abc import Callable
 
 import click
 
 from agent.cli.common.client import Api, Json, given_setting, unverified_gateway
 from agent.cli.common.context import CA_PEM
-from agent.cli.common.flags import F
 from mesh.model.users import API_SERVER_NAME
 
 
-def gateway_flags(function: F) -> F:
+def gateway_flags[F: Callable[..., object]](function: F) -> F:
     """Add the flags for `use_gateway`."""
     address = click.option(
         "-gateway", metavar="HOST:PORT", help="A gateway that accepts users, in place of -http-addr."
@@ -48,7 +48,7 @@ def pinned_root(address: str, wanted: str) -> str:
         pems = {
             fingerprint(pem): pem for root in _roots(unverified_gateway(address)) for pem in [str(root["RootCert"])]
         }
-    except (ValueError, LookupError, TypeError):
+    except ValueError, LookupError, TypeError:
         pems = {}
     if (pem := pems.get(wanted.lower().replace(":", ""))) is None:
         raise click.ClickException(

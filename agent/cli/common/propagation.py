@@ -1,6 +1,6 @@
 """The wait with which a command that changes traffic returns only when the proxies enforce the change."""
 
-from collections.abc import Iterator
+from collections.abc import Callable, Iterator
 from functools import wraps
 from typing import Any, Final, cast
 
@@ -8,7 +8,7 @@ import click
 from click.core import ParameterSource
 
 from agent.cli.common.client import FIRST_CLIENT, Api, CallFailed
-from agent.cli.common.flags import Duration, F, WaitOption
+from agent.cli.common.flags import Duration, WaitOption
 from agent.cli.common.output import printable
 from agent.common.http.api_client import is_filtered
 from mesh.errors import format_list
@@ -24,7 +24,7 @@ _MESSAGES: Final = {
 }
 
 
-def waits_for_proxies(command: F, only_with: tuple[str, ...] = ()) -> F:
+def waits_for_proxies[F: Callable[..., object]](command: F, only_with: tuple[str, ...] = ()) -> F:
     """Add `-wait` and `-strict-wait` to a command, and wait after it has succeeded, unless that was a dry run.
 
     `only_with` names the flags without which the command only reads.

@@ -7,7 +7,7 @@ import re
 import shlex
 from collections.abc import Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, TypeVar, cast
+from typing import TYPE_CHECKING, cast
 
 import click
 
@@ -19,7 +19,6 @@ from mesh.errors import ConfigError
 if TYPE_CHECKING:
     from agent.common.config.documents import Document
 
-T = TypeVar("T")
 
 _RESOURCE_API = re.compile(r"(\w+\.istio\.io|gateway\.networking\.k8s\.io|mesh)/v")
 _API_VERSION_LINE = re.compile(r"""^apiVersion: *["']?(\S+)""", re.MULTILINE)
@@ -56,7 +55,7 @@ def read_value(api: Api, file: str) -> Json:
     return cast(Json, _parse_file(api, file, documents.read_value))
 
 
-def read_document(api: Api, file: str) -> "Document":
+def read_document(api: Api, file: str) -> Document:
     """Parse a file, or standard input for `-`, into a Document, which records line numbers for error messages.
 
     Exit with an error if the input is unreadable or invalid, or if its top level is not a single object.
@@ -64,7 +63,7 @@ def read_document(api: Api, file: str) -> "Document":
     return _parse_file(api, file, _consul_document)
 
 
-def _consul_document(data: bytes, name: str, suffix: str) -> "Document":
+def _consul_document(data: bytes, name: str, suffix: str) -> Document:
     """Parse the contents of a Consul-style configuration file. Raise ConfigError if they are invalid.
 
     If the file is a Kubernetes-style manifest instead, the error suggests `mesh apply`.
@@ -88,7 +87,7 @@ def _reject_resources(name: str, api_versions: list[str]) -> None:
         raise ConfigError(f"{name}: {problem}; use `mesh apply -f {file}`")
 
 
-def _parse_file(api: Api, file: str, parse: Callable[[bytes, str, str], T]) -> T:
+def _parse_file[T](api: Api, file: str, parse: Callable[[bytes, str, str], T]) -> T:
     from agent.common.config import documents
     from agent.common.parsing.notices import collect_warnings
 

@@ -6,7 +6,6 @@ import signal
 import subprocess
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import TypeVar
 
 import click
 import trio
@@ -17,8 +16,6 @@ from agent.cli.coordination.cluster_lock import ClusterLock, Conflict, Mutex, Ro
 from agent.cli.coordination.watch import shell_arguments
 from agent.common.http.api_basics import segment
 from agent.system.variables import variables_for_child
-
-T = TypeVar("T")
 
 _SESSION_TTL_S = 15
 _WAIT_S = 15.0  # timeout of a blocking read of the lock
@@ -274,7 +271,7 @@ class _Holder:
             click.echo(text, err=True)
 
 
-async def _in_thread(function: Callable[..., T], *arguments: object) -> T:
+async def _in_thread[T](function: Callable[..., T], *arguments: object) -> T:
     """Run a blocking API call in a thread and return its result.
 
     If the task is cancelled, do not wait for the thread. The call then ends by its own timeout, within a minute.

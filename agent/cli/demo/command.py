@@ -73,7 +73,7 @@ def _print(console: Console, shown: str | Table) -> None:
     """
     try:
         console.print(shown, highlight=False, soft_wrap=True)
-    except (OSError, SystemExit):
+    except OSError, SystemExit:
         console.quiet = True
 
 

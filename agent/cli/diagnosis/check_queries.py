@@ -57,7 +57,7 @@ class Queries(AgentQueries):
             if (found := explain_rejection(error)) or error.code == Code.PERMISSION_DENIED:
                 return found
             problem = f"status {error.status}"
-        except (ValueError, LookupError, TypeError):
+        except ValueError, LookupError, TypeError:
             problem = "an invalid response"
         else:
             return None

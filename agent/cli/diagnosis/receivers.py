@@ -200,7 +200,7 @@ def _request(
     return _request(receivers, flag, method, url, bodies[1:])
 
 
-def _service(receivers: Receivers) -> "apprise.NotifyBase":
+def _service(receivers: Receivers) -> apprise.NotifyBase:
     try:
         from agent.cli.diagnosis.chat_services import find_service
     except ImportError as error:
@@ -210,7 +210,7 @@ def _service(receivers: Receivers) -> "apprise.NotifyBase":
     return service
 
 
-def _send_with_apprise(receivers: Receivers, service: "apprise.NotifyBase", message: Message, level: str) -> None:
+def _send_with_apprise(receivers: Receivers, service: apprise.NotifyBase, message: Message, level: str) -> None:
     from agent.cli.diagnosis.chat_services import send
 
     os.environ.update(receivers.proxies)

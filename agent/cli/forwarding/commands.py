@@ -1,7 +1,6 @@
 """`mesh forward`, `mesh run` and `mesh connect proxy`. Each imports Trio only when it runs."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import click
 
@@ -10,13 +9,11 @@ from agent.cli.common.flags import FreeCommand, GoCommand, api_flags
 from agent.cli.forwarding.control import ControlPlane, Upstream
 from mesh.names import is_certified_name
 
-F = TypeVar("F", bound=Callable[..., object])
-
 RESPONSE_S = 10.0
 _FORM = "SERVICE:PORT"
 
 
-def _target_flags(function: F) -> F:
+def _target_flags[F: Callable[..., object]](function: F) -> F:
     subset = click.option("-subset", default="", help="Call this subset of each service, not its default route.")
     port = click.option("-port-name", default="", help="Call this named port of each service, not its default port.")
     return subset(port(api_flags(function)))

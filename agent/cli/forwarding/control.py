@@ -139,7 +139,7 @@ class ControlPlane:
             own = self._stored(KEY_PEM).encode()
             try:
                 key = serialization.load_pem_private_key(own, None) if own else ec.generate_private_key(ec.SECP256R1())
-            except (ValueError, TypeError):
+            except ValueError, TypeError:
                 raise Denied(_DAMAGED) from None
             if not isinstance(key, ec.EllipticCurvePrivateKey):
                 raise Denied(_DAMAGED)

@@ -159,7 +159,7 @@ async def relay(client: trio.SocketStream, sidecar: SidecarStream) -> bool:
     async def deliver(sink: trio.SocketStream | SidecarStream, data: bytes) -> bool:
         try:
             await (sink.send_all(data) if data else sink.send_eof())
-        except (trio.BrokenResourceError, ssl.SSLError):
+        except trio.BrokenResourceError, ssl.SSLError:
             if sink is client:  # otherwise the sidecar's last response may still be unread
                 nursery.cancel_scope.cancel()
             return False

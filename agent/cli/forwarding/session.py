@@ -130,7 +130,7 @@ class _Forwarder:
             with trio.move_on_after(min(trio.current_time() - started, 1.0) + REJECTION_S):
                 is_rejected = not await sidecar.receive_some()
             await sidecar.send_eof()
-        except (trio.BrokenResourceError, OSError):
+        except trio.BrokenResourceError, OSError:
             is_rejected = True
         finally:
             sidecar.tcp.socket.close()

@@ -21,7 +21,7 @@ AGENT_DATA_DIR = Path("/var/lib/mesh")
 LOG_LEVEL = click.Choice(("debug", "info", "warn", "error"))
 
 
-def read_controller_config(path: Path) -> "ControllerConfig":
+def read_controller_config(path: Path) -> ControllerConfig:
     """Return the settings in the controller's file."""
     import msgspec
 

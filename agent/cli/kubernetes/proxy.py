@@ -53,7 +53,7 @@ def _pod_address() -> str:
         raise click.ClickException(f"POD_IP: {error}") from error
 
 
-def _role(run_dir: Path | None) -> "Role":
+def _role(run_dir: Path | None) -> Role:
     if run_dir is None:
         from agent.integrations.kubernetes.proxy.sidecar import SidecarRole
 
@@ -107,7 +107,7 @@ def _run(
 
             role = _role(run_dir)
 
-        def read_config(own: tuple[Path, ...]) -> "AgentConfig":
+        def read_config(own: tuple[Path, ...]) -> AgentConfig:
             return read_configuration((*own, *files), None, hcl, {"log-level": log_level}, lenient=False)
 
         probes = os.environ.get(PROBES_VARIABLE, "")

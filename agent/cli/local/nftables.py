@@ -3,6 +3,7 @@
 Failures raise click.ClickException with a message for the user.
 """
 
+import os
 import re
 import socket
 from pathlib import Path
@@ -13,14 +14,12 @@ import click
 from agent.system.net.listening import listeners
 from agent.system.net.nft import for_kernel, missing_option, run_nft
 from agent.system.net.routes import own_addresses
-from agent.system.syscalls import call_libc
 from mesh.errors import ConfigError
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.nftables import FIB_OPTION
 from mesh.redirection import Redirection, nftables_script, proxy_id_of, redirection_of, table_name
 
 _NAMED_NAMESPACES = Path("/run/netns")  # where `ip netns add` puts them
-_CLONE_NEWNET = 0x40000000
 
 
 def enter_namespace(namespace: str) -> None:
@@ -28,7 +27,7 @@ def enter_namespace(namespace: str) -> None:
     path = Path(namespace) if "/" in namespace else _NAMED_NAMESPACES / namespace
     try:
         with path.open("rb") as file:
-            call_libc("setns", file.fileno(), _CLONE_NEWNET)
+            os.setns(file, os.CLONE_NEWNET)
     except FileNotFoundError:
         raise click.ClickException(
             f"there is no network namespace {path}; use a name from `ip netns list`, or /proc/PID/ns/net"

@@ -32,7 +32,7 @@ class Flags(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=True):
     virtual_ip_cidr: str | None = None
     ipv6: bool | None = None
 
-    def over(self, other: "Flags") -> "Flags":
+    def over(self, other: Flags) -> Flags:
         """Return these flags, with those of `other` in place of the omitted ones."""
         given = {name: value for name, value in msgspec.structs.asdict(self).items() if value not in (None, ())}
         return msgspec.structs.replace(other, **given)

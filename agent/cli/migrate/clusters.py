@@ -2,11 +2,10 @@
 
 import os
 import socket
+from collections.abc import Callable
 from typing import TYPE_CHECKING
 
 import click
-
-from agent.cli.common.flags import F
 
 if TYPE_CHECKING:
     from agent.integrations.migrate.cluster import Cluster
@@ -26,14 +25,14 @@ _CONSUL_FLAGS = {
 }
 
 
-def consul_flags(function: F) -> F:
+def consul_flags[F: Callable[..., object]](function: F) -> F:
     """Add -consul-http-addr, -consul-token and the TLS flags, which `connect_consul` reads from click's context."""
     for name, text in reversed(_CONSUL_FLAGS.items()):
         function = click.option(f"-consul-{name}", help=text)(function)
     return function
 
 
-def connect_consul(timeout_s: float = _TIMEOUT_S) -> "Cluster":
+def connect_consul(timeout_s: float = _TIMEOUT_S) -> Cluster:
     """Create the client for Consul. `timeout_s` must be longer than the wait of any blocking query."""
     from agent.cli.common.client import http_client
     from agent.integrations.migrate.cluster import Cluster
@@ -44,7 +43,7 @@ def connect_consul(timeout_s: float = _TIMEOUT_S) -> "Cluster":
     return Cluster("Consul", http_client(address, timeout_s, prefix="consul-"), hint=_HINT.format("-consul-"))
 
 
-def connect_mesh(timeout_s: float = _TIMEOUT_S) -> "Cluster":
+def connect_mesh(timeout_s: float = _TIMEOUT_S) -> Cluster:
     """Create the client for Mesh from the common API flags."""
     from agent.cli.common.client import agent_address, default_params, http_client
     from agent.integrations.migrate.cluster import Cluster

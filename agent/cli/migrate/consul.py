@@ -143,11 +143,11 @@ def _unsupported_settings(paths: tuple[Path, ...]) -> list[str]:
     return problems
 
 
-def _differences(report: "Report") -> int:
+def _differences(report: Report) -> int:
     return 0 if report.compared is None else report.compared.total("created", "conflict", "rejected")
 
 
-def _lines(report: "Report", unsupported: list[str], *, dry_run: bool, has_config: bool) -> Iterator[str]:
+def _lines(report: Report, unsupported: list[str], *, dry_run: bool, has_config: bool) -> Iterator[str]:
     written, compared = report.written, report.compared
     if any(counts.total() for counts in written.counts.values()):
         yield from written.table()
@@ -170,7 +170,7 @@ def _lines(report: "Report", unsupported: list[str], *, dry_run: bool, has_confi
         yield f"Compared both sides: {equal:,} equal, {_differences(report):,} missing or different in Mesh."
 
 
-def _print_json(report: "Report", unsupported: list[str], *, dry_run: bool, failure: str) -> None:
+def _print_json(report: Report, unsupported: list[str], *, dry_run: bool, failure: str) -> None:
     import msgspec
 
     compared = report.compared

@@ -1,7 +1,7 @@
 """The arguments and the output that the converter commands share."""
 
 from collections.abc import Callable, Iterable
-from typing import TYPE_CHECKING, TypeVar
+from typing import TYPE_CHECKING
 
 import click
 
@@ -12,16 +12,14 @@ from mesh.errors import ConfigError, format_count
 if TYPE_CHECKING:
     from agent.integrations.migrate.converter import Converter
 
-F = TypeVar("F", bound=Callable[..., object])
 
-
-def converter_flags(function: F) -> F:
+def converter_flags[F: Callable[..., object]](function: F) -> F:
     """Add the arguments `files` and `partial` to a command."""
     partial = click.option("-partial", is_flag=True, help="Print the converted resources even if others have errors.")
     return click.argument("files", nargs=-1, required=True, metavar="FILE...")(partial(function))
 
 
-def run_converter(product: str, files: Iterable[str], converter: "Converter", *, partial: bool) -> None:
+def run_converter(product: str, files: Iterable[str], converter: Converter, *, partial: bool) -> None:
     """Print the manifests on stdout and the losses on stderr.
 
     After an error, nothing is printed on stdout unless `partial` is set, so that a pipe never applies half a result.

@@ -53,7 +53,7 @@ def status(*, wait: float, node: str, output_format: str, **_: object) -> None:
         raise SystemExit(2)
 
 
-def _print(found: "Status") -> None:
+def _print(found: Status) -> None:
     if found.services:
         rows = [
             (f"{one.name} ({one.kind})" if one.kind else one.name, _healthy(one.consul), _healthy(one.mesh))
@@ -92,5 +92,5 @@ def _item(text: str) -> None:
     click.echo(f"  {printable(text)}")
 
 
-def _healthy(count: "Count") -> str:
+def _healthy(count: Count) -> str:
     return f"{count.healthy} of {count.total}" if count.total else "-"

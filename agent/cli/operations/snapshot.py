@@ -273,7 +273,7 @@ def _print_row(name: str, data: object) -> None:
 
 
 @contextmanager
-def _open(file: Path, recovery_key: str) -> Iterator[tuple["ArchiveMeta", IO[bytes]]]:
+def _open(file: Path, recovery_key: str) -> Iterator[tuple[ArchiveMeta, IO[bytes]]]:
     """Open and verify a snapshot archive. Exit if it cannot be read."""
     from agent.server.backups.snapshot_archive import read_archive
 

@@ -227,7 +227,7 @@ def _bootstrap(api: Api) -> bool:
     secret = str(uuid.uuid4())  # chosen here, so that a lost response does not lose the token
     try:
         response = api.attempt("PUT", "/v1/acl/bootstrap", body={"BootstrapSecret": secret}, accept=(401, 403))
-    except (CallFailed, KeyboardInterrupt):
+    except CallFailed, KeyboardInterrupt:
         _print_progress("==> The management token may have been created. Keep this secret until you know:")
         click.echo(secret)
         raise

@@ -2,7 +2,6 @@
 
 import time
 from collections.abc import Callable
-from typing import TypeVar
 
 import click
 
@@ -12,14 +11,12 @@ from agent.cli.common.input_errors import input_errors
 from agent.cli.common.output import printable
 from agent.common.parsing.pem_files import read_certificates
 
-F = TypeVar("F", bound=Callable[..., object])
-
 WAIT_S = 120  # agents spread their renewals over 30 s
 _POLL_S = 2.0  # each attempt queries all agents
 _NODES_SHOWN = 20
 
 
-def _waiting_flags(function: F) -> F:
+def _waiting_flags[F: Callable[..., object]](function: F) -> F:
     wait = click.option(
         "-wait",
         "wait_s",

@@ -8,7 +8,7 @@ import json
 import time
 from collections.abc import Callable
 from contextlib import suppress
-from typing import NamedTuple, TypeVar
+from typing import NamedTuple
 
 import click
 import msgspec
@@ -31,8 +31,6 @@ from mesh.resources.rollout import Analysis, Limits
 from mesh.traffic.effective import is_http_like
 from mesh.traffic.service_resources import parse_target
 from mesh.traffic.shift import Shift
-
-ResultT = TypeVar("ResultT")
 
 _LOOKS = 12  # metric samples per interval
 _LOOK_S_MIN, _LOOK_S_MAX = 0.5, 5.0
@@ -476,7 +474,7 @@ class _Rollout:
         own = [one for one in reports if fold(parse_target(one.target)[0].namespace) in namespaces]
         self._analysis.look(own, found["Missing"], time.monotonic())
 
-    def _with_retries(self, call: Callable[[], ResultT]) -> ResultT:
+    def _with_retries[ResultT](self, call: Callable[[], ResultT]) -> ResultT:
         """Retry `call` for up to a minute, to survive an agent restart or a leader election."""
         until = time.monotonic() + _UNREACHABLE_S_MAX
         while True:

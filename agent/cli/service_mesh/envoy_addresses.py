@@ -99,7 +99,7 @@ def is_bindable(host: str) -> bool:
         family = socket.AF_INET6 if ipaddress.ip_address(host).version == 6 else socket.AF_INET
         with socket.socket(family) as sock:
             sock.bind((host, 0))
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return False
     return True
 

@@ -77,7 +77,7 @@ def bootstrap_problem(program: str, text: str, options: Sequence[str]) -> str:
             result = subprocess.run(
                 command, capture_output=True, pass_fds=[file.fileno()], timeout=VALIDATION_S, check=False
             )
-        except (OSError, subprocess.TimeoutExpired):  # no fault of the bootstrap
+        except OSError, subprocess.TimeoutExpired:  # no fault of the bootstrap
             return ""
     if not result.returncode:
         return ""

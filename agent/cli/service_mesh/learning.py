@@ -5,7 +5,7 @@ from collections.abc import Callable, Sequence
 from functools import partial
 from itertools import groupby
 from pathlib import Path
-from typing import Any, Final, TypeVar, cast
+from typing import Any, Final, cast
 
 import click
 
@@ -21,7 +21,6 @@ from mesh.model.intention import split_source
 from mesh.model.learning import WHOLE_MESH
 from mesh.names import fold
 
-F = TypeVar("F", bound=Callable[..., object])
 Row = dict[str, Any]
 
 _LEARNING: Final = "/v1/connect/learning"
@@ -39,7 +38,7 @@ _MANY_HOSTS: Final = 20
 _NAMES_MAX: Final = 5
 
 
-def _scope_flags(command: F) -> F:
+def _scope_flags[F: Callable[..., object]](command: F) -> F:
     command = namespaced_api_flags("Select the services of this namespace.")(command)
     command = click.option("-project", default="", help="Select the services of this Compose project.")(command)
     return click.argument("services", nargs=-1, metavar="[SERVICE...]")(command)

@@ -3,7 +3,7 @@
 import json
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from pathlib import Path
-from typing import Any, TypeVar, cast
+from typing import Any, cast
 from urllib.parse import quote
 
 import click
@@ -50,8 +50,6 @@ from mesh.resources.translate import translate_or_skip
 from mesh.state.validation import ENTRY_KINDS
 from mesh.traffic.external_hosts import is_external
 
-F = TypeVar("F", bound=Callable[..., object])
-
 VALIDATION_S_MAX = 600.0  # an agent needs minutes to validate ten thousand resources
 _COLUMNS = ("Kind", "Namespace", "Name", "State")
 _DELETED_TOGETHER = 1000
@@ -73,7 +71,7 @@ _ROUTE_ENDINGS = ("route", "virtualservice", "ingress")
 _KEY = ("Kind", "Namespace", "Name")
 
 
-def _files(*, required: bool) -> Callable[[F], F]:
+def _files[F: Callable[..., object]](*, required: bool) -> Callable[[F], F]:
     return click.option(
         "-f",
         "-filename",

@@ -6,15 +6,12 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import click
 
 from agent.cli.common.output import printable
 from agent.system.files import replace_file
 from mesh.errors import CodedError
-
-T = TypeVar("T")
 
 dry_run_flag = click.option("-dry-run", is_flag=True, help="Run the checks, and print the changes without making them.")
 HIDDEN = "(hidden)"
@@ -29,7 +26,7 @@ class Changes:
         self._undo: list[Callable[[], object]] = []
         self._next_step = ""
 
-    def make(self, description: str, action: Callable[[], T], details: str = "") -> T | None:
+    def make[T](self, description: str, action: Callable[[], T], details: str = "") -> T | None:
         """Print `description`, an imperative, and run `action`. A dry run prints `details` and returns None."""
         click.echo(printable(f"==> {description}"), err=True)
         if not self.dry_run:

@@ -7,7 +7,7 @@ import time
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager, suppress
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import click
 import trio
@@ -20,8 +20,6 @@ from agent.system.net.addresses import Address, join_address
 from agent.system.runtime import Runtime
 from mesh.ca.agents import read_agent
 from mesh.errors import InvalidIdentity, MeshError, NoLeader, NotLeader, OutcomeUnknown, Refused, Unreachable
-
-T = TypeVar("T")
 
 _CONNECT_S: Final = 5.0
 _PING_S, _PINGS = 1.0, 5
@@ -63,7 +61,7 @@ def find_server(token: JoinText, now_s: float) -> Server:
     )
 
 
-def try_servers(token: JoinText, attempt: Callable[[Server], T]) -> tuple[Server, T]:
+def try_servers[T](token: JoinText, attempt: Callable[[Server], T]) -> tuple[Server, T]:
     """Return the first of the token's servers through which `attempt` reaches the leader, and the attempt's result."""
     server = find_server(token, time.time())
     while True:
@@ -77,7 +75,7 @@ def try_servers(token: JoinText, attempt: Callable[[Server], T]) -> tuple[Server
                 raise failure from None
 
 
-def call_leader(call: Call[T], token: JoinText, server: Server, renewal: str) -> T:
+def call_leader[T](call: Call[T], token: JoinText, server: Server, renewal: str) -> T:
     """Send a call that the token authorizes. Raises Refused, with `renewal` as the way to get a new token."""
     try:
         return trio.run(partial(call_with_token, call, token, server.address, Runtime(), datacenter=server.datacenter))

@@ -3,7 +3,7 @@
 import os
 import shlex
 import time
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import nullcontext, suppress
 from pathlib import Path
 from typing import Final
@@ -13,7 +13,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.cli.common.client import Api, ErrorResponse
-from agent.cli.common.flags import F, GoCommand, GoGroup, api_flags
+from agent.cli.common.flags import GoCommand, GoGroup, api_flags
 from agent.cli.common.installation import host_token, stored_token
 from agent.cli.common.output import print_table, printable
 from agent.cli.setup import docker_engine, intentions, leftovers, local_agent, owners, project_files
@@ -39,7 +39,7 @@ _EMPTY: Final = "x-empty: true\n"
 _FILE: Final = click.Path(exists=True, dir_okay=False, path_type=Path)
 
 
-def _compose_flags(command: F) -> F:
+def _compose_flags[F: Callable[..., object]](command: F) -> F:
     for flag in (
         click.option("-env-file", "env_files", multiple=True, type=_FILE, help="As for Compose. May be repeated."),
         click.option("-p", "name", default="", help="The project's name, as for Compose."),

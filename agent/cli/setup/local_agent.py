@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 from contextlib import contextmanager, nullcontext, suppress
 from functools import partial
 from pathlib import Path
-from typing import BinaryIO, Final, TypeVar
+from typing import BinaryIO, Final
 
 import click
 import httpx
@@ -36,8 +36,6 @@ from agent.system.process import LOCK_FILE
 from agent.system.progress import run_process, timeout_steps
 from agent.system.reload_requests import request_reload
 from mesh.errors import Refused
-
-T = TypeVar("T")
 
 WAIT_S: Final = 120.0  # for each step; a new server must first receive the whole state
 _EXTENDED_S_MIN: Final = 60.0  # a command goes on after a shorter wait, so a slow host does not extend that
@@ -77,7 +75,7 @@ def connect_new(token: str) -> Api:
     return api
 
 
-def wait_for(what: str, condition: Callable[[], T | None], timeout_s: float = WAIT_S) -> T:
+def wait_for[T](what: str, condition: Callable[[], T | None], timeout_s: float = WAIT_S) -> T:
     """Poll until `condition` returns a true value. Raise Refused, with the last API error, after `timeout_s`."""
     deadline, reason = time.monotonic(), ""
     for step_s in timeout_steps(timeout_s) if timeout_s >= _EXTENDED_S_MIN else (timeout_s,):

@@ -85,7 +85,7 @@ class CachedToken(NamedTuple):
     row: AclToken | None = None
 
     @classmethod
-    def made(cls, answer: ResolvedToken, former: "CachedToken | None", row: AclToken | None = None) -> "CachedToken":
+    def made(cls, answer: ResolvedToken, former: CachedToken | None, row: AclToken | None = None) -> CachedToken:
         """Create a cache entry from `answer`, a server's response to an ACL token lookup.
 
         `former` is the token's previous cache entry, if any. If the permissions have not changed, its `AclAuthorizer`

@@ -42,6 +42,6 @@ class SavedMode:
             mode = json.loads(self._path.read_bytes())["Mode"]
         except FileNotFoundError:
             return None
-        except (OSError, ValueError, TypeError, KeyError):
+        except OSError, ValueError, TypeError, KeyError:
             mode = None
         return mode if mode in get_args(Mode) else "deny"

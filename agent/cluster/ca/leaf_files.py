@@ -9,7 +9,6 @@ import hashlib
 import logging
 from collections.abc import Collection
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 
@@ -38,8 +37,6 @@ class StoredLeaf(msgspec.Struct, frozen=True):
         """Return a representation that leaves out the private key."""
         return f"StoredLeaf({self.service!r}, serial {self.issued.serial_number})"
 
-
-T = TypeVar("T")
 
 _LEAVES: Codec[StoredLeaf] = Codec(StoredLeaf)
 _ROOTS: Codec[CaRoots] = Codec(CaRoots)
@@ -114,7 +111,7 @@ class LeafFiles:
                     self._serials[stored.service] = stored.issued.serial_number
 
     @staticmethod
-    def _read(path: Path, codec: Codec[T]) -> T | None:
+    def _read[T](path: Path, codec: Codec[T]) -> T | None:
         try:
             with path.open("rb") as file:
                 return codec.decode(file.read(FILE_BYTES_MAX + 1), bytes_max=FILE_BYTES_MAX)

@@ -50,7 +50,7 @@ class ResolverContext:
     token_of: Callable[[str], str]
     folders: Callable[[], Sequence[str]]
     rng: random.Random
-    authorize_file: Callable[["Use"], Awaitable[None]] | None = field(default=None, kw_only=True)
+    authorize_file: Callable[[Use], Awaitable[None]] | None = field(default=None, kw_only=True)
     label_author_of: Callable[[str], Author] = field(default=lambda _proxy_id: Author(), kw_only=True)
 
 
@@ -89,7 +89,7 @@ class Resolver:
         self.is_loading = True  # the first contents, or those of a changed entry
         self._is_provisional = False
 
-    def continue_from(self, former: "Resolver") -> None:
+    def continue_from(self, former: Resolver) -> None:
         """Keep the key that this proxy has from another author, until the first decision about the new one."""
         self.credential, self._is_provisional = former.credential, True
 

@@ -511,7 +511,7 @@ class GossipDriver:
             for _ in range(_DATAGRAM_BATCH):
                 try:
                     data, source = udp.recvfrom(DATAGRAM_BYTES_MAX + 1)
-                except (BlockingIOError, InterruptedError):
+                except BlockingIOError, InterruptedError:
                     break
                 except OSError as error:
                     # Linux reports here that an earlier packet hit a closed port. Probes detect the failure.
@@ -679,7 +679,7 @@ class GossipDriver:
             return
         try:
             reply = await self._streams.exchange(output.endpoint, output.data, timeout_s)
-        except (Unreachable, ProtocolError):
+        except Unreachable, ProtocolError:
             # A dead member is expected not to respond. The probe's timeout handles that.
             return
         if isinstance(reply, Ack) and reply.sequence == output.sequence:

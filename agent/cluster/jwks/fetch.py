@@ -5,7 +5,6 @@ import ssl
 import time
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -18,7 +17,6 @@ from mesh.jwt.rules import KeySource
 from mesh.oidc.discovery import ProviderMetadata, discovery_url, parse_discovery, with_metadata
 
 _MORE_S = 1.0  # extra time for name resolution, which the HTTP timeout does not cover
-T = TypeVar("T")
 
 
 async def fetch_keys(source: KeySource) -> str:
@@ -71,7 +69,7 @@ async def _read(source: KeySource) -> bytes:
     return await run_with_timeout(read, str(source), source.timeout_s)
 
 
-async def run_with_timeout(ask: Callable[[], T], address: str, timeout_s: float) -> T:
+async def run_with_timeout[T](ask: Callable[[], T], address: str, timeout_s: float) -> T:
     """Run the blocking function `ask` in a thread and return its result.
 
     Raises Unreachable, naming `address`, if the function has not returned one second after `timeout_s` has elapsed.

@@ -9,7 +9,7 @@ from typing import Protocol
 from mesh.errors import MeshError
 from mesh.model.ca import IssuedLeaf
 from mesh.model.command import Command, CommandResult
-from mesh.model.query import IndexedResult, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.query import IndexedResult, ReadOptions, ReadQuery
 from mesh.model.session import Session
 
 
@@ -19,14 +19,14 @@ class Backend(Protocol):
     Every call times out by itself, and raises PermissionDenied or UnknownToken if the caller is not authorized.
     """
 
-    def on_behalf(self, token: str) -> "Backend":
+    def on_behalf(self, token: str) -> Backend:
         """Return a backend whose calls are authorized and filtered with this ACL token ("" if the caller has none).
 
         By default, a backend's calls have the permissions of the agent itself.
         """
         ...
 
-    def for_prepared(self, query_id: str) -> "Backend":
+    def for_prepared(self, query_id: str) -> Backend:
         """Return a backend whose reads use the prepared query's ACL token, if the query has one."""
         ...
 
@@ -46,7 +46,9 @@ class Backend(Protocol):
         """
         ...
 
-    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT]:
         """Run a query with the consistency mode in `options`, as a blocking query if `options.min_index` > 0.
 
         Raises Unreachable if no server responds. In the modes `default` and `consistent`, raises NoLeader if the
@@ -54,7 +56,9 @@ class Backend(Protocol):
         """
         ...
 
-    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT] | None:
         """Return a query's result immediately if this agent's local state can serve it.
 
         Otherwise return None; the caller must then await `read`.
@@ -96,7 +100,7 @@ class Backend(Protocol):
         """Return the names of all known datacenters: the local one first, then the others by round-trip time."""
         ...
 
-    def in_datacenter(self, name: str) -> "Backend":
+    def in_datacenter(self, name: str) -> Backend:
         """Return a backend for the named datacenter, which may be the local one.
 
         Its calls raise UnknownDatacenter if the name is unknown, and DatacenterAway if no server there is reachable.

@@ -6,7 +6,6 @@ Two concurrent writes can still produce an invalid state together. Sidecars then
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 from functools import partial
 from itertools import chain
-from typing import TypeVar
 
 from agent.cluster.state.backend import Backend
 from agent.system.net.addresses import LOOPBACK
@@ -62,7 +61,6 @@ DESCRIPTION_MAX = 512  # maximum length of an intention's description
 # More entries are processed in a thread: 10,000 take a second, during which a leader would appear to be down.
 ENTRIES_AT_ONCE = 200
 
-ResultT = TypeVar("ResultT")
 
 _LATEST = 2**63  # higher than the index of any stored entry
 _compiler = ConfigCompiler()  # shared, so that each resource is translated once
@@ -76,7 +74,7 @@ _HOST_KINDS = ("ServiceEntry", "DestinationRule")
 _KINDS = (*CHAIN_KINDS, INGRESS, TERMINATING, EXPORTED)
 
 
-async def offload(entries: Entries, compute: Callable[[], ResultT], *, rows: int = 0) -> ResultT:
+async def offload[ResultT](entries: Entries, compute: Callable[[], ResultT], *, rows: int = 0) -> ResultT:
     """Run a computation over these entries and `rows` catalog rows, in a thread if there are many."""
     if len(entries) + rows <= ENTRIES_AT_ONCE:
         return compute()

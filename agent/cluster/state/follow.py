@@ -16,7 +16,7 @@ from agent.system.backoff import Backoff
 from agent.system.polling import poll_until
 from agent.system.turn import Turn
 from mesh.errors import MeshError, NoLeader
-from mesh.model.query import Consistency, IndexedResult, QueryResultT, ReadOptions, ReadQuery, StandingRead
+from mesh.model.query import Consistency, IndexedResult, ReadOptions, ReadQuery, StandingRead
 from mesh.subscriptions.messages import Report
 
 _LOG = logging.getLogger("mesh.follow")
@@ -95,7 +95,7 @@ def _following(query: ReadQuery[object] | None) -> Iterator[_Follower]:
         tracked.pop(follower, None)
 
 
-async def follow(
+async def follow[QueryResultT](
     backend: Backend,
     query: ReadQuery[QueryResultT],
     deliver: Callable[[IndexedResult[QueryResultT]], None],
@@ -114,7 +114,7 @@ async def follow(
     await follow_reads(read, deliver, name=name, rng=rng, contact=contact, for_sidecars=for_sidecars, query=query)
 
 
-async def follow_reads(
+async def follow_reads[QueryResultT](
     read: Callable[[ReadOptions], Awaitable[IndexedResult[QueryResultT]]],
     deliver: Callable[[IndexedResult[QueryResultT]], None],
     *,

@@ -30,7 +30,6 @@ from mesh.model.query import (
     ListServiceHealth,
     ListServiceNodes,
     ListServices,
-    QueryResultT,
     ReadQuery,
 )
 from mesh.model.slices import Sliced
@@ -196,7 +195,7 @@ class Guard:
             authorizer.require("key", "list", query.prefix)
         results.require_read(authorizer, query)
 
-    def seen(
+    def seen[QueryResultT](
         self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> IndexedResult[QueryResultT]:
         """Return the query result `answer` without the items that the caller's permissions do not allow it to read.
@@ -219,13 +218,13 @@ class Guard:
             is_less = self._visible(rights, whole, rows) is not rows
         return _filtered_result(answer, kept, is_less=is_less)
 
-    def is_slow(
+    def is_slow[QueryResultT](
         self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> bool:
         """Return True if `seen` would take too long for the event loop, so that `seen_in_slices` must be used."""
         return rights is not ALLOW_ALL and sliced_results.is_large(self._store, rights, query, answer.value)
 
-    async def seen_in_slices(
+    async def seen_in_slices[QueryResultT](
         self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> IndexedResult[QueryResultT]:
         """Return the result of `seen`. A large result is filtered in slices, once for all callers with these rights."""
@@ -240,7 +239,7 @@ class Guard:
         )
         return _filtered_result(answer, kept, is_less=is_less)
 
-    def seen_in_steps(
+    def seen_in_steps[QueryResultT](
         self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> Sliced[IndexedResult[QueryResultT]]:
         """Return the result of `seen`, in steps if it is large, for a caller that is itself a sliced computation."""
@@ -250,7 +249,9 @@ class Guard:
         kept, is_less = yield from sliced_results.filter_result(self._store, rights, query, answer.value)
         return _filtered_result(answer, kept, is_less=is_less)
 
-    def _visible(self, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT) -> QueryResultT:
+    def _visible[QueryResultT](
+        self, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT
+    ) -> QueryResultT:
         """Return the part of the query result `value` that the caller may read.
 
         If nothing is filtered out, `value` itself is returned rather than a copy.
@@ -267,7 +268,7 @@ class Guard:
         return cast(QueryResultT, known[2])
 
 
-def _filtered_result(
+def _filtered_result[QueryResultT](
     result: IndexedResult[QueryResultT], kept: QueryResultT, *, is_less: bool
 ) -> IndexedResult[QueryResultT]:
     if kept is result.value and not is_less:

@@ -5,7 +5,6 @@ import random
 from collections.abc import Awaitable, Callable
 from functools import partial
 from pathlib import Path
-from typing import TypeAlias
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
@@ -24,8 +23,8 @@ FIRST_POLICY_S = 5.0  # a request waits this long for a new cluster's first lead
 _KEY = b"default intention policy"
 _POLICIES: Codec[IntentionAction | None] = Codec(IntentionAction)
 
-_Result: TypeAlias = IndexedResult[IntentionAction | None]
-DefaultAllow: TypeAlias = bool | Callable[[], Awaitable[bool]]
+type _Result = IndexedResult[IntentionAction | None]
+type DefaultAllow = bool | Callable[[], Awaitable[bool]]
 """The default for calls that match no intention (True allows them), or a function that looks it up."""
 
 

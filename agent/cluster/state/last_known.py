@@ -29,7 +29,7 @@ from mesh.discovery.results import Record, Result, Results, capacity_bytes
 from mesh.dns.settings import DnsSettings
 from mesh.errors import Code, NoLeader, NotLeader, OutcomeUnknown, ProtocolError, UnknownToken, Unreachable
 from mesh.model.ca import LEAF_LIFETIME_S, CaRoots
-from mesh.model.query import GetCaRoots, IndexedResult, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.query import GetCaRoots, IndexedResult, ReadOptions, ReadQuery
 from mesh.wire import Codec
 
 _LOG = logging.getLogger("mesh.discovery")
@@ -43,7 +43,7 @@ _TOLERANCE: Final = b"tolerance"
 _RECORDS: Final[Codec[Record | None]] = Codec(Record)
 _SECONDS: Final[Codec[float]] = Codec(float)
 
-Answer = tuple[IndexedResult[QueryResultT], CacheUse | None]
+type Answer[QueryResultT] = tuple[IndexedResult[QueryResultT], CacheUse | None]
 
 
 class LocalKnowledge(Protocol):
@@ -170,7 +170,9 @@ class LastKnown:
 
     # -- keeping results
 
-    def note(self, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT], lookup: Lookup) -> None:
+    def note[QueryResultT](
+        self, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT], lookup: Lookup
+    ) -> None:
         """Keep the result of a lookup that a server has answered, unless ACLs have hidden all of it."""
         if not self.is_enabled:
             return
@@ -252,7 +254,7 @@ class LastKnown:
 
     # -- answering
 
-    async def read(
+    async def read[QueryResultT](
         self,
         query: ReadQuery[QueryResultT],
         options: ReadOptions,
@@ -282,13 +284,13 @@ class LastKnown:
             if answer := await self._wait_for_stored(query, options, lookup, until):
                 return cast(Answer[QueryResultT], answer)
 
-    async def read_cached(
+    async def read_cached[QueryResultT](
         self, query: ReadQuery[QueryResultT], options: ReadOptions, token: str | None
     ) -> Answer[QueryResultT]:
         """Read as with `?cached`."""
         return await self._cache.read(query, options, datacenter=self._datacenter, token=token)
 
-    async def _read_from_servers(
+    async def _read_from_servers[QueryResultT](
         self,
         query: ReadQuery[QueryResultT],
         options: ReadOptions,
@@ -306,7 +308,7 @@ class LastKnown:
         is_blocking = self._for_servers(query, options).min_index > 0
         return PATIENCE_S + (options.wait_s * (1 + WAIT_JITTER_SHARE) if is_blocking else 0.0)
 
-    def from_servers(
+    def from_servers[QueryResultT](
         self, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT], lookup: Lookup
     ) -> IndexedResult[QueryResultT]:
         """Keep the result of a lookup, and return it with the index that callers see."""
@@ -321,7 +323,7 @@ class LastKnown:
                 return IndexedResult(answer.value, replace(answer.meta, index=index))
         return answer
 
-    async def _read_without_fallback(
+    async def _read_without_fallback[QueryResultT](
         self,
         query: ReadQuery[QueryResultT],
         options: ReadOptions,

@@ -6,7 +6,7 @@ permissions of its token have changed.
 
 from collections.abc import Awaitable, Callable, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple, TypeAlias, TypeVar
+from typing import NamedTuple
 
 import trio
 
@@ -19,9 +19,8 @@ from mesh.errors import MeshError, UnknownToken
 LOOKUPS_MAX = 32  # tokens that are resolved by RPC concurrently after a change
 NO_WAIT_S = 0.001  # the shortest wait: in the HTTP API, 0 selects the default
 
-ResultT = TypeVar("ResultT")
 
-Token: TypeAlias = str | None
+type Token = str | None
 """A secret, or None for the agent's default token, which can be replaced while a request is open."""
 
 
@@ -82,7 +81,7 @@ class OpenRequests:
         self._lookups = trio.CapacityLimiter(LOOKUPS_MAX)
         self._others: list[OpenRequests] = []
 
-    def with_lookup(self, judge: AuthorizerLookup) -> "OpenRequests":
+    def with_lookup(self, judge: AuthorizerLookup) -> OpenRequests:
         """Return a registry for requests with another lookup. It runs with this one, which must not have started."""
         self._others.append(OpenRequests(judge))
         return self._others[-1]
@@ -163,7 +162,7 @@ class OpenRequests:
             if not group.callbacks:
                 del self._groups[token]
 
-    async def block(self, token: Token, wait_s: float, read: Callable[[float], Awaitable[ResultT]]) -> ResultT:
+    async def block[ResultT](self, token: Token, wait_s: float, read: Callable[[float], Awaitable[ResultT]]) -> ResultT:
         """Run a blocking query, and return only a result that was authorized with the token's current permissions.
 
         `read` is a function that authorizes and runs the query; its argument is the maximum wait in seconds. When the

@@ -4,7 +4,7 @@ import logging
 import math
 from collections.abc import AsyncIterator, Awaitable, Callable, Hashable
 from contextlib import AbstractAsyncContextManager, asynccontextmanager
-from typing import NamedTuple, Never, TypeVar
+from typing import NamedTuple, Never
 
 import trio
 from msgspec.structs import replace
@@ -29,7 +29,6 @@ REPORTED_S = 300.0
 REPORTED_MAX = 64  # callers in the status report; also the label sets of the metric, which never forgets one
 NAME_CHARS_MAX = 128  # of the names that another agent reports
 
-T = TypeVar("T")
 
 # A limit on the costly reads that one caller has in flight.
 SLOTS = 4
@@ -97,7 +96,9 @@ class OverloadProtection:
         await trio.sleep(REJECTION_DELAY_S)
         raise OverBudget(math.ceil(verdict.retry_after_s))
 
-    async def measure(self, attempt: Attempt, verdict: Verdict, read: Awaitable[T], size_of: Callable[[T], int]) -> T:
+    async def measure[T](
+        self, attempt: Attempt, verdict: Verdict, read: Awaitable[T], size_of: Callable[[T], int]
+    ) -> T:
         """Await an admitted read and charge its caller, even if it fails. `size_of` returns a response's bytes."""
         size = 0
         with measure_slices() as cost:

@@ -19,7 +19,7 @@ from agent.system.backoff import with_jitter
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.selectors import selects_by_hidden_nodes
-from mesh.model.query import GetAclMode, IndexedResult, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.query import GetAclMode, IndexedResult, ReadOptions, ReadQuery
 
 ENTRIES_MAX = 256  # each holds a blocking query open; the least recently used is evicted. Pins do not count.
 
@@ -94,7 +94,7 @@ class ReadCache:
             task_status.started()
             await trio.sleep_forever()
 
-    async def read(
+    async def read[QueryResultT](
         self, query: ReadQuery[QueryResultT], options: ReadOptions, *, datacenter: str, token: str | None = ""
     ) -> tuple[IndexedResult[QueryResultT], CacheUse]:
         """Return a query's result from the cache, blocking for a newer one if `options.min_index` is set.
@@ -147,7 +147,7 @@ class ReadCache:
 
         return unpin
 
-    async def read_as_agent(self, query: ReadQuery[QueryResultT], *, datacenter: str) -> QueryResultT:
+    async def read_as_agent[QueryResultT](self, query: ReadQuery[QueryResultT], *, datacenter: str) -> QueryResultT:
         """Return a query's cached result without ACL filtering.
 
         Use the result only for the agent's internal decisions, and never send it to a caller.
@@ -156,7 +156,7 @@ class ReadCache:
         return result.value
 
     @staticmethod
-    def _authorizer(guard: Guard, token: str, query: ReadQuery[QueryResultT]) -> Awaitable[AclAuthorizer]:
+    def _authorizer[QueryResultT](guard: Guard, token: str, query: ReadQuery[QueryResultT]) -> Awaitable[AclAuthorizer]:
         return guard.rights(Principal(token or guard.default_token()), query)
 
     async def _is_authorized_remotely(self, datacenter: str) -> bool:
@@ -169,7 +169,7 @@ class ReadCache:
         result, _ = await self._read(GetAclMode(), ReadOptions(), datacenter)
         return result.value.mode != "off"
 
-    async def _read(
+    async def _read[QueryResultT](
         self, query: ReadQuery[QueryResultT], options: ReadOptions, datacenter: str
     ) -> tuple[IndexedResult[QueryResultT], CacheUse]:
         """Return a query's result without ACL filtering, and its cache status. A cache miss creates a cache entry."""

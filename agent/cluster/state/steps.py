@@ -7,7 +7,7 @@ from agent.cluster.state.backend import Backend
 from mesh.errors import MeshError
 from mesh.model.prepared_query import PreparedQuery
 from mesh.model.query import IndexedResult, ReadMeta, ReadOptions, ReadQuery
-from mesh.model.steps import DatacentersQuery, RemoteQuery, ResultT, Steps
+from mesh.model.steps import DatacentersQuery, RemoteQuery, Steps
 
 
 async def read_anywhere(backend: Backend, asked: ReadQuery[object], options: ReadOptions) -> IndexedResult[object]:
@@ -29,7 +29,7 @@ def with_captured(backend: Backend, answer: object) -> Backend:
     return backend.for_prepared(answer.query_id) if isinstance(answer, PreparedQuery) and answer.token else backend
 
 
-async def run_steps(steps: Steps[ResultT], read: Callable[[ReadQuery[object]], Awaitable[object]]) -> ResultT:
+async def run_steps[ResultT](steps: Steps[ResultT], read: Callable[[ReadQuery[object]], Awaitable[object]]) -> ResultT:
     """Run the generator `steps`, which yields queries, and return its return value.
 
     Each query is executed with the function `read`. The result is sent into the generator, and a MeshError is raised

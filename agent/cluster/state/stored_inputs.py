@@ -12,7 +12,7 @@ All other changes are written in the background, and nothing waits for them.
 import logging
 import math
 from collections.abc import Callable, Iterator
-from typing import Final, Literal, TypeVar, cast
+from typing import Final, Literal, cast
 
 import msgspec
 import trio
@@ -25,7 +25,6 @@ from mesh.wire import Codec, encode
 
 _LOG = logging.getLogger("mesh.agent")
 
-T = TypeVar("T")
 Kind = Literal["rule", "setting", "instances"]
 
 FILE: Final = "service-records"  # in the data directory
@@ -98,7 +97,7 @@ class StoredInputs:
         self._values = {key: msgspec.Raw(data) for key, data in found.items()}
         self._unfollowed, self._on_disk = set(found), set(found)
 
-    def get(self, key: bytes, codec: Codec[T], otherwise: T) -> T:
+    def get[T](self, key: bytes, codec: Codec[T], otherwise: T) -> T:
         """Return a value, which then counts as followed."""
         if isinstance(value := self._values.get(key), msgspec.Raw):
             try:

@@ -11,7 +11,6 @@ from agent.common.rpc.calls import Call, UsageGatherCall, UsageReportCall
 from agent.system.ticks import poll_on_ticks
 from mesh.acl.usage import Usage, UsageRecord, merge_records
 from mesh.errors import MeshError
-from mesh.model.query import QueryResultT
 
 REPORT_S = 2.0
 REPEAT_S = 60.0  # resend even if unchanged, in case the leader has changed
@@ -21,7 +20,7 @@ AGENTS_MAX = 10_000
 class Servers(Protocol):
     """The interface through which an agent sends its reports of used ACL permissions to the servers."""
 
-    async def ask(self, call: Call[QueryResultT]) -> QueryResultT: ...
+    async def ask[QueryResultT](self, call: Call[QueryResultT]) -> QueryResultT: ...
 
 
 class UsageCollector:

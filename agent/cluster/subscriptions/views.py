@@ -19,7 +19,7 @@ from agent.cluster.subscriptions.client import SubscriptionClient
 from agent.common.telemetry import Metrics
 from agent.system.backoff import with_jitter
 from mesh.errors import Code, NoLeader, Unreachable
-from mesh.model.query import IndexedResult, Query, QueryResultT, ReadMeta, ReadOptions, ReadQuery, StandingRead
+from mesh.model.query import IndexedResult, Query, ReadMeta, ReadOptions, ReadQuery, StandingRead
 from mesh.subscriptions.messages import TOPIC_BYTES_MAX, Topic
 from mesh.subscriptions.subscriber import View
 from mesh.subscriptions.topics import is_subscribable
@@ -159,7 +159,7 @@ class Views:
     def _is_ready(self, view: View, barrier: int) -> bool:
         return self._client.is_current and view.is_subscribed and self._subscriber.acknowledged >= barrier
 
-    def _result_of(self, view: View, options: ReadOptions) -> IndexedResult[QueryResultT]:
+    def _result_of[QueryResultT](self, view: View, options: ReadOptions) -> IndexedResult[QueryResultT]:
         age_s = self._client.age_s if options.consistency == "stale" else 0.0
         return IndexedResult(
             cast(QueryResultT, view.value), ReadMeta(view.index, last_contact_s=age_s, is_less=view.is_filtered)
@@ -171,7 +171,7 @@ class Views:
         slot = None if topic is None else self._slots.get(encode(topic))
         return slot.view.index if slot is not None and slot.view.is_subscribed else None
 
-    def at_once(
+    def at_once[QueryResultT](
         self, query: ReadQuery[QueryResultT], options: ReadOptions, token: str | None
     ) -> IndexedResult[QueryResultT] | None:
         """Return the result of a stale read if its topic is subscribed and current."""
@@ -182,7 +182,7 @@ class Views:
         slot.used_at = trio.current_time()
         return self._result_of(slot.view, options) if self._is_ready(slot.view, self._barrier_after_writes()) else None
 
-    async def read(
+    async def read[QueryResultT](
         self, query: ReadQuery[QueryResultT], options: ReadOptions, token: str | None
     ) -> IndexedResult[QueryResultT] | None:
         """Serve a read for `token`, or for the agent itself if that is None.
@@ -202,7 +202,7 @@ class Views:
         self._subscribe_if_repeated(topic)
         return await self._read_stale(topic, options)
 
-    async def _read_stale(self, topic: Topic, options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    async def _read_stale[QueryResultT](self, topic: Topic, options: ReadOptions) -> IndexedResult[QueryResultT] | None:
         """Wait briefly until the view has this agent's writes. A follower that served the read might lack them."""
         slot = self._slots.get(encode(topic))
         if slot is None or slot.view.rejection:
@@ -219,7 +219,9 @@ class Views:
         elif len(self._read_once) < CALLER_TOPICS_MAX and len(key) <= TOPIC_BYTES_MAX:
             self._read_once.add(key)
 
-    async def _read_standing(self, topic: Topic, options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    async def _read_standing[QueryResultT](
+        self, topic: Topic, options: ReadOptions
+    ) -> IndexedResult[QueryResultT] | None:
         slot = self._slot(topic, "sidecars" if topic.for_sidecars else "cache")
         if slot is None:
             return None
@@ -258,7 +260,9 @@ class Views:
                 await (slot.changed if is_ready else self._progress).wait()
         return False
 
-    async def _read_blocking(self, topic: Topic, options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    async def _read_blocking[QueryResultT](
+        self, topic: Topic, options: ReadOptions
+    ) -> IndexedResult[QueryResultT] | None:
         slot = self._slot(topic)
         if slot is None:
             return None

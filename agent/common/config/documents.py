@@ -143,18 +143,18 @@ def read_yaml(
         raise MisplacedYaml(f"nested deeper than {JSON_DEPTH_MAX} levels") from None
 
 
-def _is_blank(node: "yaml.Node") -> bool:
+def _is_blank(node: yaml.Node) -> bool:
     return not node.value and str(node.tag).endswith(":null")
 
 
 class _YamlReader:
     """Converter from YAML nodes to values. As in the other formats, keys are unique strings and dates stay strings."""
 
-    def __init__(self, loader: "yaml.SafeLoader", *, local_tags: bool) -> None:
+    def __init__(self, loader: yaml.SafeLoader, *, local_tags: bool) -> None:
         self._local_tags = local_tags
         self._construct: Callable[[object], object] = loader.construct_object
 
-    def value(self, node: "yaml.Node", depth: int) -> object:
+    def value(self, node: yaml.Node, depth: int) -> object:
         content, tag, mark = node.value, str(node.tag), node.start_mark
         if depth > JSON_DEPTH_MAX:
             raise MisplacedYaml.at(mark, f"nested deeper than {JSON_DEPTH_MAX} levels")
@@ -191,13 +191,13 @@ class _YamlReader:
             return content
         raise MisplacedYaml.at(mark, f"unknown type {tag}")
 
-    def _scalar(self, node: "yaml.Node", tag: str) -> object:
+    def _scalar(self, node: yaml.Node, tag: str) -> object:
         if len(node.value) > _NUMBER_CHARACTERS_MAX:
             raise MisplacedYaml.at(node.start_mark, f"a number of more than {_NUMBER_CHARACTERS_MAX} characters")
         try:
             value = self._construct(node)
             str(value)  # Python limits the digits of an integer
-        except (ValueError, LookupError, OverflowError):
+        except ValueError, LookupError, OverflowError:
             raise MisplacedYaml.at(node.start_mark, f"not a valid value of the type {tag}") from None
         return value
 

@@ -354,7 +354,7 @@ def _gossip_key(given: RawSettings, text: str) -> bytes:
         notice(str(given.error("encrypt", "is empty, so gossip is not encrypted; generate a key with `mesh keygen`")))
     try:
         key = base64.b64decode(text, validate=True)
-    except (binascii.Error, ValueError):
+    except binascii.Error, ValueError:
         raise given.error("encrypt", "the gossip key is not base64; generate one with `mesh keygen`") from None
     if len(key) not in (0, 16, 24, 32):
         text = f"the gossip key is {len(key)} bytes long, not 16, 24 or 32; generate one with `mesh keygen`"

@@ -1,7 +1,6 @@
 """Parsing of ACL API bodies: policies, roles, and the policies and identities attached to roles and tokens."""
 
 from collections.abc import Sequence
-from typing import TypeVar
 
 from agent.common.definitions.acl_rules import RULES_MAX, policy_rules
 from agent.common.definitions.fields import reject_tenancy
@@ -24,8 +23,6 @@ _WRITTEN_BACK = ("CreateIndex", "ModifyIndex", "Hash", "Namespace", "Partition")
 POLICY_FIELDS = ("ID", "Name", "Description", "Rules", "Datacenters", *_WRITTEN_BACK)
 GRANT_FIELDS = ("Policies", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
 ROLE_FIELDS = ("ID", "Name", "Description", *GRANT_FIELDS, *_WRITTEN_BACK)
-
-_Named = TypeVar("_Named", AclPolicy, AclRole)
 
 
 def read_policy(fields: Fields, policy_id: str) -> AclPolicy:
@@ -91,7 +88,9 @@ def read_template(template_name: str, name: str, datacenters: tuple[str, ...] = 
     return TemplatedPolicy(template_name, name if template.takes_name else "", datacenters)
 
 
-def linked_ids(items: Sequence[object], rows: Sequence[_Named], what: str, where: str) -> tuple[str, ...]:
+def linked_ids[Named: (AclPolicy, AclRole)](
+    items: Sequence[object], rows: Sequence[Named], what: str, where: str
+) -> tuple[str, ...]:
     """Return the IDs of the policies or roles that `items` refer to, each by an `ID` or a `Name` field.
 
     `rows` is the list of all existing policies or roles. `what` ("policy" or "role") and `where` (the JSON field)

@@ -1,7 +1,7 @@
 """Parsing of ACL objects that another cluster created, which keep their IDs, secrets and timestamps."""
 
 from collections.abc import Iterator, Mapping
-from typing import Final, NamedTuple, TypeVar, assert_never
+from typing import Final, NamedTuple, assert_never
 
 from agent.common.definitions.acl import POLICY_FIELDS, ROLE_FIELDS, read_policy, read_role
 from agent.common.definitions.acl_method import METHOD_FIELDS, RULE_FIELDS, read_binding_rule, read_method
@@ -32,8 +32,6 @@ BATCH_FIELDS: Final[Mapping[str, AclKind]] = {
     "Tokens": "token",
 }
 _SECRET_CHARS_MAX: Final = 256
-
-_Linked = TypeVar("_Linked", AclPolicy, AclRole)
 
 
 class ExistingObjects(NamedTuple):
@@ -86,9 +84,9 @@ def _id(fields: Fields, name: str) -> str:
     return text
 
 
-def _linked_objects(
-    fields: Fields, name: str, rows: dict[str, _Linked], row_type: type[_Linked], known: ExistingObjects
-) -> Iterator[_Linked]:
+def _linked_objects[Linked: (AclPolicy, AclRole)](
+    fields: Fields, name: str, rows: dict[str, Linked], row_type: type[Linked], known: ExistingObjects
+) -> Iterator[Linked]:
     """Yield the existing objects that the list `name` refers to. The caller's parser rejects the other links."""
     for item in fields.items(name):
         wanted = Fields(item, ("ID", "Name"), where=name).text("ID")

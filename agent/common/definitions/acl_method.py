@@ -55,7 +55,7 @@ def _require_authorities(config: Table, name: str) -> None:
     try:
         if text:
             external_context(ca_pem=text)
-    except (ssl.SSLError, ValueError, TypeError):  # TypeError: it is not ASCII
+    except ssl.SSLError, ValueError, TypeError:  # TypeError: it is not ASCII
         raise ConfigError(f"Config.{name} contains no PEM certificates") from None
 
 

@@ -26,7 +26,7 @@ def misplaced_at(source: str, at: int, problem: str) -> MisplacedYaml:
     return MisplacedYaml(problem, source.count("\n", 0, at) + 1, at - source.rfind("\n", 0, at))
 
 
-def yaml_root(source: str) -> "yaml.Node | None":
+def yaml_root(source: str) -> yaml.Node | None:
     """Return the root node of a document whose limits were checked, or None if it is not valid YAML."""
     import yaml
 
@@ -39,7 +39,7 @@ def yaml_root(source: str) -> "yaml.Node | None":
         loader.dispose()
 
 
-def node_at(root: "yaml.Node", keys: Keys) -> "tuple[yaml.Node, yaml.Node]":
+def node_at(root: yaml.Node, keys: Keys) -> tuple[yaml.Node, yaml.Node]:
     """Return the nodes of the key and the value at a key path, or at its closest existing parent."""
     import yaml
 
@@ -55,7 +55,7 @@ def node_at(root: "yaml.Node", keys: Keys) -> "tuple[yaml.Node, yaml.Node]":
 
 
 @lru_cache(maxsize=16)  # each member of a mapping may have a fault
-def _members(node: "yaml.MappingNode") -> "dict[str | int, tuple[yaml.Node, yaml.Node]]":
+def _members(node: yaml.MappingNode) -> dict[str | int, tuple[yaml.Node, yaml.Node]]:
     return {pair[0].value: pair for pair in reversed(node.value) if isinstance(pair[0].value, str)}
 
 
@@ -88,7 +88,7 @@ def template_in_parsed(source: str, *, controls_access: bool) -> MisplacedYaml |
     return None
 
 
-def with_namespace(source: str, value: Mapping[str, object], metadata: "yaml.Node | None", namespace: str) -> str:
+def with_namespace(source: str, value: Mapping[str, object], metadata: yaml.Node | None, namespace: str) -> str:
     """Return a manifest's text with `metadata.namespace` added. `metadata` is that member's YAML node, if known.
 
     Comments and layout are kept, unless the manifest uses anchors there or has an empty `namespace`.

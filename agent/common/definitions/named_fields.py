@@ -2,7 +2,6 @@
 
 import re
 from collections.abc import Callable
-from typing import TypeVar
 
 from agent.common.config.documents import path_to
 from agent.common.parsing.notices import collect_errors
@@ -10,14 +9,13 @@ from agent.common.parsing.strict_json import MalformedJson, UnknownField, snake_
 from mesh.errors import CodedError, MeshError, nearest
 from mesh.resources.schema import Keys
 
-T = TypeVar("T")
 Problem = tuple[Keys, str, bool]  # the place, the message, and whether the last key is unknown
 
 _ERRORS_MAX = 50  # per definition; finding an error's place and hint is slow
 _STEP = re.compile(r"\[([^\]]*)\]|([^.\[]+)")
 
 
-def parse_with_errors(read: Callable[[object], T], body: object) -> tuple[T | None, list[Problem]]:
+def parse_with_errors[T](read: Callable[[object], T], body: object) -> tuple[T | None, list[Problem]]:
     """Return the result of `read` for a part of a file, or None with all errors."""
     with collect_errors() as errors:
         try:

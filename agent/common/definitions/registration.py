@@ -3,7 +3,6 @@
 import difflib
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
-from typing import TypeVar
 
 import msgspec
 from msgspec.structs import replace
@@ -29,8 +28,6 @@ from mesh.model.check import CheckDefinition
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.reserved import SERVER_SERVICE, is_server_service
 from mesh.names import fold, is_certified_name
-
-DefinitionT = TypeVar("DefinitionT")
 
 _RESERVED = f"Invalid service: the name and the ID {SERVER_SERVICE!r} are reserved for the servers; choose others"
 _NO_CERTIFICATE = (
@@ -141,7 +138,7 @@ def configured_entries(raw: Iterable[RawDefinition]) -> tuple[ConfigEntry, ...]:
     return _parse_all(raw, checked_config_entry)
 
 
-def parse_configured(raw: RawDefinition, read: Callable[[object], DefinitionT]) -> DefinitionT:
+def parse_configured[DefinitionT](raw: RawDefinition, read: Callable[[object], DefinitionT]) -> DefinitionT:
     """Parse a definition from a configuration file by calling the function `read`, and return the result.
 
     Raises ConfigError if the definition is invalid. Errors and warnings name the file and the entry.
@@ -154,7 +151,9 @@ def parse_configured(raw: RawDefinition, read: Callable[[object], DefinitionT]) 
     return result
 
 
-def _parse_all(raw: Iterable[RawDefinition], read: Callable[[object], DefinitionT]) -> tuple[DefinitionT, ...]:
+def _parse_all[DefinitionT](
+    raw: Iterable[RawDefinition], read: Callable[[object], DefinitionT]
+) -> tuple[DefinitionT, ...]:
     parsed, errors = [], []
     for definition in raw:
         try:

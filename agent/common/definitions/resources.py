@@ -642,7 +642,7 @@ def _value(source: str, aliases: AliasBudget) -> object:
         ) from None
 
 
-def _node(source: str, keys: Keys) -> "tuple[yaml.Node, yaml.Node] | None":
+def _node(source: str, keys: Keys) -> tuple[yaml.Node, yaml.Node] | None:
     """Return the YAML nodes of the key and the value at the key path `keys` in the document `source`.
 
     If the path does not exist, use its closest existing parent. Return None if `source` cannot be parsed as YAML.
@@ -680,7 +680,7 @@ def _items(source: str, items: list[object]) -> list[tuple[str, int]]:
     ]
 
 
-def _text_between(source: str, start: "yaml.Mark", end: "yaml.Mark") -> tuple[str, int]:
+def _text_between(source: str, start: yaml.Mark, end: yaml.Mark) -> tuple[str, int]:
     first, *others = source[start.index : end.index].rstrip().split("\n")
     indent = " " * start.column
     lines = [first, *(line.removeprefix(indent) if line.startswith(indent) else line.lstrip() for line in others)]

@@ -31,7 +31,7 @@ class ServiceDefinition(msgspec.Struct, frozen=True):
 
     service: Service
     checks: tuple[CheckDefinition, ...] = ()
-    sidecar: "ServiceDefinition | None" = None
+    sidecar: ServiceDefinition | None = None
     token: str = ""
     label_author: Author | None = None
     inherits_weights: bool = False  # it is a sidecar that sets none

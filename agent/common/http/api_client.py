@@ -6,7 +6,7 @@ Both raise ApiError for an error response, and Unreachable if there is no respon
 import re
 from collections.abc import AsyncIterator, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, closing, contextmanager
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import httpx
 import msgspec
@@ -17,8 +17,6 @@ from agent.system.net.reasons import short_reason
 from agent.system.progress import move_on_unless_starved
 from mesh.errors import Unreachable
 
-T = TypeVar("T")
-_Http = TypeVar("_Http", httpx.Client, httpx.AsyncClient)
 Params = Mapping[str, str | int | Sequence[str]]
 
 REQUEST_TIMEOUT_S: Final = 30.0  # a write may wait for an election
@@ -45,11 +43,11 @@ def shown_path(path: str) -> str:
     return re.sub(r"^(/v1/query/.{8}).+", r"\1...", path)
 
 
-class _Base(Generic[_Http]):
-    def __init__(self, http: _Http, defaults: Params | None = None, *, name: str = "the agent", hint: str = "") -> None:
+class _Base[Http: (httpx.Client, httpx.AsyncClient)]:
+    def __init__(self, http: Http, defaults: Params | None = None, *, name: str = "the agent", hint: str = "") -> None:
         """Add the parameters `defaults` to every request. `hint` ends the message of a failed connection."""
         self.name = name
-        self._http: _Http = http
+        self._http: Http = http
         self._defaults = defaults or {}
         self._hint = hint
 
@@ -125,11 +123,11 @@ class AgentClient(_Base[httpx.AsyncClient]):
         """
         return (await self._send(method, path, body, params, token, REQUEST_TIMEOUT_S)).content
 
-    async def get(self, path: str, as_type: type[T], params: Params | None = None) -> T:
+    async def get[T](self, path: str, as_type: type[T], params: Params | None = None) -> T:
         """Send a GET request and return the decoded response."""
         return msgspec.json.decode(await self.call("GET", path, None, params), type=as_type)
 
-    async def wait(self, path: str, as_type: type[T], index: int, params: Params | None = None) -> tuple[T, int]:
+    async def wait[T](self, path: str, as_type: type[T], index: int, params: Params | None = None) -> tuple[T, int]:
         """Send a blocking query, and return its result and index. With the index 0 it returns immediately."""
         blocking = {**(params or {}), "index": index, "wait": f"{BLOCKING_WAIT_S}s"}
         response = await self._send("GET", path, None, blocking, "", BLOCKING_WAIT_S + REQUEST_TIMEOUT_S)

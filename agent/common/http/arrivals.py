@@ -11,7 +11,6 @@ import time
 from collections import deque
 from collections.abc import Callable, Coroutine
 from enum import Enum
-from typing import TypeAlias
 
 import trio
 
@@ -28,9 +27,9 @@ class PollResult(Enum):
     END = "the connection has ended"
 
 
-Rest: TypeAlias = Coroutine[object, object, None]
+type Rest = Coroutine[object, object, None]
 """A coroutine for the part of a request that has to wait."""
-Look: TypeAlias = Callable[[], PollResult | Rest]
+type Look = Callable[[], PollResult | Rest]
 """A callback that reads a connection's available data and handles at most one request. It never blocks or raises."""
 
 

@@ -133,7 +133,7 @@ class TlsStream(ClientStream):
                 if data is None:
                     return None
                 self._feed(data)
-            except (ssl.SSLZeroReturnError, ssl.SSLEOFError):
+            except ssl.SSLZeroReturnError, ssl.SSLEOFError:
                 break  # many clients skip close_notify; HTTP framing detects truncation
             except ssl.SSLError as error:
                 raise trio.BrokenResourceError(str(error)) from error

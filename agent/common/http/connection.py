@@ -123,7 +123,7 @@ class HttpConnection:
                 await self._linger()
             else:
                 self._stream.send_eof()
-        except (trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError):
+        except trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError:
             return  # the client has disconnected or is too slow
         finally:
             self._codec.release()
@@ -562,7 +562,7 @@ class HttpConnection:
             with self._until_disconnect() as scope:
                 try:
                     await stream(send)
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     codec.must_close = True
                     return
                 except Exception as error:

@@ -19,7 +19,7 @@ class Deadline:
 
     __slots__ = ("_owner", "at", "is_overdue", "scope")
 
-    def __init__(self, owner: "Deadlines", scope: trio.CancelScope) -> None:
+    def __init__(self, owner: Deadlines, scope: trio.CancelScope) -> None:
         self._owner = owner
         self.scope = scope
         self.at = math.inf

@@ -4,15 +4,13 @@ import io
 import zlib
 from collections.abc import Callable, Sequence
 from itertools import pairwise
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
 from mesh.model.slices import Sliced, batches
-
-RowT = TypeVar("RowT")
 
 _STEP_BYTES = 64 * 1024
 _GZIP_FORMAT = 16 + zlib.MAX_WBITS
@@ -69,7 +67,7 @@ def _compress(data: bytes) -> Sliced[bytes]:
     return out.getvalue()
 
 
-def json_list(
+def json_list[RowT](
     rows: Sequence[RowT], shape: Callable[[RowT], object], is_wanted: Callable[[Any], bool] | None = None
 ) -> Sliced[LargeBody]:
     """Encode rows as a JSON list, in steps. `shape` converts each row, and `is_wanted` filters the converted rows."""

@@ -6,7 +6,7 @@ object that is shared.
 
 from collections.abc import Awaitable, Callable, Mapping
 from functools import lru_cache
-from typing import IO, Final, TypeAlias
+from typing import IO, Final
 
 import msgspec
 
@@ -25,7 +25,7 @@ TEXT_TYPE: Final = "text/plain; charset=utf-8"
 
 EFFECTIVE_CONSISTENCY: Final = {"default": "leader", "consistent": "consistent", "stale": "stale"}
 
-TextHeaders: TypeAlias = tuple[tuple[str, str], ...]
+type TextHeaders = tuple[tuple[str, str], ...]
 
 USER_HEADER: Final = "X-Mesh-User"  # names the user of a login for the audit log
 FILTERED_HEADER: Final = "X-Consul-Results-Filtered-By-ACLs"
@@ -79,7 +79,7 @@ class ApiRequest:
         self.rights: AclAuthorizer = ALLOW_ALL  # the caller's permissions, for handlers that authorize
         self.on_denial: Callable[[ApiRequest, MeshError], MeshError] | None = None  # returns the error to send
 
-    def with_params(self, params: Params) -> "ApiRequest":
+    def with_params(self, params: Params) -> ApiRequest:
         """Return a copy of the request with the query parameters `params`.
 
         The copy does not carry the caller's resolved ACL permissions, so it must be authorized again.
@@ -125,7 +125,7 @@ class ApiRequest:
             raise UnknownDatacenter("No path to datacenter")
 
 
-Send: TypeAlias = Callable[[bytes], Awaitable[None]]
+type Send = Callable[[bytes], Awaitable[None]]
 
 
 class ApiResponse:
@@ -174,9 +174,9 @@ class Sent:
         return self.second == second and self.common is common and self.compressed == compressed
 
 
-Reply: TypeAlias = ApiResponse | Awaitable[ApiResponse]
+type Reply = ApiResponse | Awaitable[ApiResponse]
 """A handler's result: a response that is ready, which needs no task, or an awaitable response."""
-Handler: TypeAlias = Callable[[ApiRequest], Reply]
+type Handler = Callable[[ApiRequest], Reply]
 
 
 def json_response(value: object, *, status: int = 200, headers: TextHeaders = ()) -> ApiResponse:

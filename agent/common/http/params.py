@@ -134,7 +134,7 @@ class Params:
         wait_s = _duration_s(text, "Invalid wait time") if text else 0.0
         return min(wait_s, self._wait_s_max) if wait_s > 0 else self._wait_s_default
 
-    def with_wait(self, wait_s: float) -> "Params":
+    def with_wait(self, wait_s: float) -> Params:
         """Return a copy of the parameters in which the blocking query timeout, `wait`, is set to `wait_s` seconds."""
         params = Params(wait_s_default=self._wait_s_default, wait_s_max=self._wait_s_max)
         params._values = self._values | {"wait": [f"{wait_s:.6f}s"]}

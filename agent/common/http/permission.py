@@ -88,17 +88,17 @@ class Precheck(NamedTuple):
     access: Access = "write"
 
     @classmethod
-    def named(cls, resource: Resource, field: str) -> "Precheck":
+    def named(cls, resource: Resource, field: str) -> Precheck:
         """Return the precheck for a write to the object that the body's `field` names."""
         return cls((resource,), lambda authorizer, request: authorizer.require(resource, "write", peek(request, field)))
 
     @classmethod
-    def unnamed(cls, resource: Resource, access: Access = "write") -> "Precheck":
+    def unnamed(cls, resource: Resource, access: Access = "write") -> Precheck:
         """Return the precheck for a permission that takes no name."""
         return cls((resource,), lambda authorizer, _: authorizer.require(resource, access), access)
 
     @classmethod
-    def any_of(cls, *resources: Resource) -> "Precheck":
+    def any_of(cls, *resources: Resource) -> Precheck:
         """Return the precheck for a write whose object only the handler can find."""
         return cls(resources, lambda _rights, _request: None)
 
@@ -110,7 +110,7 @@ def peek(request: ApiRequest, field: str) -> str:
     """
     try:
         body = json.loads(request.body)
-    except (ValueError, RecursionError):
+    except ValueError, RecursionError:
         return ""
     members = body.items() if isinstance(body, dict) else ()
     found = next((value for name, value in members if name.replace("_", "").lower() == field.lower()), "")

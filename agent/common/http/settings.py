@@ -4,7 +4,6 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from functools import cached_property
 from ipaddress import IPv4Network, IPv6Network, ip_address
-from typing import TypeAlias
 
 from agent.common.http.messages import ApiResponse
 from agent.common.http.params import WAIT_S_DEFAULT, WAIT_S_MAX
@@ -13,7 +12,7 @@ from agent.common.http.response_heads import ResponseHeadEncoder
 from mesh.http.fields import Headers
 from mesh.http.head import RequestHead
 
-Audit: TypeAlias = Callable[[RequestHead, str, str, ApiResponse], None]
+type Audit = Callable[[RequestHead, str, str, ApiResponse], None]
 """A callback for each response. Its arguments are the request head, the token, the client address and the response."""
 
 

@@ -49,7 +49,7 @@ def code_of_text(text: str) -> Code:
     return next((code for code, pattern in _PATTERNS.items() if re.search(pattern, text)), Code.OTHER)
 
 
-def code_of_response(response: "httpx.Response") -> str:
+def code_of_response(response: httpx.Response) -> str:
     """Return the code of an HTTP error response. A later release may send a code that `Code` lacks."""
     if CODE_HEADER in response.headers:
         return response.headers[CODE_HEADER]
@@ -60,7 +60,7 @@ def code_of_response(response: "httpx.Response") -> str:
     return Code.UNREACHABLE if is_outage and code == Code.OTHER else code
 
 
-def position_of_response(response: "httpx.Response") -> Position | None:
+def position_of_response(response: httpx.Response) -> Position | None:
     """Return the position in the request body that an HTTP error response is about, if it has one."""
     found = re.fullmatch("([0-9]{1,9}):([0-9]{1,9})", response.headers.get(POSITION_HEADER, ""))
     return Position(int(found[1]), int(found[2])) if found else None

@@ -26,7 +26,7 @@ class MisplacedYaml(ValueError):
         self.problem, self.line, self.column = problem, line, column
 
     @classmethod
-    def at(cls, mark: object, problem: str) -> "MisplacedYaml":
+    def at(cls, mark: object, problem: str) -> MisplacedYaml:
         """Create an error at the parser's `mark`, which may be None."""
         return cls(problem, getattr(mark, "line", -1) + 1, getattr(mark, "column", -1) + 1)
 
@@ -57,7 +57,7 @@ class AliasBudget:
 
 
 @contextmanager
-def yaml_loader(text: str) -> Iterator["yaml.SafeLoader"]:
+def yaml_loader(text: str) -> Iterator[yaml.SafeLoader]:
     """Yield a YAML loader for the text. Parser errors inside the `with` statement are raised as MisplacedYaml."""
     import yaml
 
@@ -116,7 +116,7 @@ def check_yaml(text: str, values_max: int, aliases: AliasBudget | None = None) -
             raise TooManyValues.at(event.start_mark, f"more than {values_max} values, the limit of one document")
 
 
-def item_marks(text: str, key: str, values_max: int) -> Iterator[tuple["yaml.Mark", "yaml.Mark"]]:
+def item_marks(text: str, key: str, values_max: int) -> Iterator[tuple[yaml.Mark, yaml.Mark]]:
     """Yield the start and end of each item in the sequence under a top-level key, without building any value.
 
     Raises MisplacedYaml for a syntax error, for deep nesting, and if an item or the rest of the document is certain to
@@ -151,5 +151,5 @@ def _events(text: str) -> Iterator[Any]:
         yield from iter(loader.get_event, None)
 
 
-def _too_deep_error(event: "yaml.Event") -> MisplacedYaml:
+def _too_deep_error(event: yaml.Event) -> MisplacedYaml:
     return MisplacedYaml.at(event.start_mark, f"nested deeper than {JSON_DEPTH_MAX} levels")

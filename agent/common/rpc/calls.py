@@ -7,7 +7,8 @@ and register its handler with `agent.server.state.backend.ServerBackend`.
 import functools
 import operator
 from contextvars import ContextVar
-from typing import ClassVar, Final, Generic, Literal, Self, cast, get_args
+from types import get_original_bases
+from typing import ClassVar, Final, Literal, Self, cast, get_args
 
 import msgspec
 from msgspec.structs import replace
@@ -31,16 +32,7 @@ from mesh.model.config_entry import ConfigEntry
 from mesh.model.intention import IntentionAction
 from mesh.model.internal_errors import InternalError
 from mesh.model.pairs import Pair, PairRow
-from mesh.model.query import (
-    IndexedResult,
-    Query,
-    QueryResultT,
-    QueryResultT_co,
-    ReadMeta,
-    ReadOptions,
-    ReadQuery,
-    result_codec,
-)
+from mesh.model.query import IndexedResult, Query, ReadMeta, ReadOptions, ReadQuery, result_codec
 from mesh.model.replication import Batch, Cursor, HiddenRestriction, Override, PlannedChange, ReplicationMode
 from mesh.model.session import Session
 from mesh.oidc.shared import LeaderRequest, LoginReply
@@ -95,7 +87,7 @@ OWN: Final = Principal()
 """The principal of a server that acts for itself."""
 
 
-class Call(msgspec.Struct, Generic[QueryResultT_co], frozen=True, kw_only=True):
+class Call[QueryResultT_co](msgspec.Struct, frozen=True, kw_only=True):
     """The base class of RPC requests. Any server can handle a plain Call. The type argument is the response's type."""
 
     repeatable: ClassVar[bool] = True  # safe to retry if the response was lost
@@ -113,7 +105,7 @@ class Call(msgspec.Struct, Generic[QueryResultT_co], frozen=True, kw_only=True):
         return OWN if isinstance(self.speaker, msgspec.UnsetType) else self.speaker
 
 
-class LeaderCall(Call[QueryResultT_co], frozen=True, kw_only=True):
+class LeaderCall[QueryResultT_co](Call[QueryResultT_co], frozen=True, kw_only=True):
     """The base class of RPC requests that the Raft leader handles.
 
     A server sets the `forwarded` field when it forwards the request to the leader, so that it is not forwarded again.
@@ -1468,7 +1460,7 @@ def _kinds(base: type[Call[object]]) -> dict[type[Call[object]], object]:
         if kind.__struct_config__.tag is None:
             found |= _kinds(kind)
         else:
-            found[kind] = get_args(kind.__orig_bases__[0])[0]  # type: ignore[attr-defined]  # Python 3.12 has a function for it
+            found[kind] = get_args(get_original_bases(kind)[0])[0]
     return found
 
 
@@ -1494,12 +1486,12 @@ def is_unsafe_to_retry(body: bytes) -> bool:
     return not call.repeatable and not call.wait_s
 
 
-def encode_result(call: Call[QueryResultT], answer: QueryResultT) -> bytes:
+def encode_result[QueryResultT](call: Call[QueryResultT], answer: QueryResultT) -> bytes:
     """Encode `answer` as the response to `call`. Raises LimitExceeded if the encoded response exceeds 64 MiB."""
     return _RESULT_CODECS[type(call)].encode(answer)
 
 
-def decode_result(call: Call[QueryResultT], data: bytes) -> QueryResultT:
+def decode_result[QueryResultT](call: Call[QueryResultT], data: bytes) -> QueryResultT:
     """Decode `data` as the response to `call`. Raises ProtocolError if it is invalid or has the wrong type."""
     if _KINDS[type(call)] is type(None):
         data = _NOTHING  # some servers send an empty body for None
@@ -1509,7 +1501,7 @@ def decode_result(call: Call[QueryResultT], data: bytes) -> QueryResultT:
 _READ_RESPONSES: Final[Codec[ReadResponse]] = Codec(ReadResponse)
 
 
-def encode_read(
+def encode_read[QueryResultT](
     query: ReadQuery[QueryResultT],
     options: ReadOptions,
     *,
@@ -1528,6 +1520,6 @@ def encode_read(
     return CALLS.encode(ReadCall(cast(Query, query), options, part, forwarded=forwarded).said_by(speaker))
 
 
-def encode_read_response(query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
+def encode_read_response[QueryResultT](query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
     """Encode the result of `query` as an RPC response. Raises LimitExceeded if it exceeds 64 MiB."""
     return encode(ReadResponse(result_codec(query).encode(answer.value), answer.meta))

@@ -45,7 +45,7 @@ def silence_s(stream: trio.SocketStream) -> float:
     """Return the seconds since the peer's kernel last acknowledged anything, or 0 in a sandbox without `TCP_INFO`."""
     try:
         (last_ack_ms,) = _LAST_ACK.unpack(stream.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _LAST_ACK.size))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return 0.0
     return float(last_ack_ms) / 1000
 

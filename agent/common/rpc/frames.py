@@ -412,5 +412,5 @@ async def close_quietly(stream: trio.abc.AsyncResource) -> None:
     with trio.CancelScope(deadline=trio.current_time() + CLOSE_S, shield=True):
         try:
             await stream.aclose()
-        except (trio.BrokenResourceError, OSError):
+        except trio.BrokenResourceError, OSError:
             return

@@ -52,7 +52,6 @@ from agent.system.net.addresses import Address, join_address
 from agent.system.subscribers import Subscribers
 from agent.system.ticks import tick_after
 from mesh.errors import Code, InvalidIdentity, LimitExceeded, MeshError, OutcomeUnknown, ProtocolError, Unreachable
-from mesh.model.query import QueryResultT
 
 _LOG = logging.getLogger("mesh.rpc")
 PING_INTERVAL_S = 5.0
@@ -447,7 +446,7 @@ class RpcPool:
                 self._failures[slot] = (backoff, trio.current_time() + backoff.fail())
 
 
-async def call_once(
+async def call_once[QueryResultT](
     call: calls.Call[QueryResultT], server: Address, tls: PortTls, rng: random.Random, *, timeout_s: float
 ) -> QueryResultT:
     """Send a call on a connection of its own, and return the result. Raises MeshError as `RpcPool.call` does."""

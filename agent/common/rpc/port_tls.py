@@ -244,16 +244,16 @@ class PortTls:
 
     # -- outgoing connections
 
-    def copy(self) -> "PortTls":
+    def copy(self) -> PortTls:
         """Return the current settings for a connection of its own, to a server that gossip may not list."""
         return self._for_unknown_server(self.shown, self.trust, self.given)
 
-    def without_trust(self) -> "PortTls":
+    def without_trust(self) -> PortTls:
         """Return the settings of an agent that belongs to no cluster yet. The operator's CA still applies."""
         shown = self.shown._replace(is_certified=False)
         return self._for_unknown_server(shown, AgentTrust(), self.given._replace(shown=None))
 
-    def _for_unknown_server(self, shown: Shown, trust: AgentTrust, given: ConfiguredTls) -> "PortTls":
+    def _for_unknown_server(self, shown: Shown, trust: AgentTrust, given: ConfiguredTls) -> PortTls:
         return PortTls(
             shown,
             trust,
@@ -264,7 +264,7 @@ class PortTls:
             given=given,
         )
 
-    def without_certificate(self) -> "PortTls":
+    def without_certificate(self) -> PortTls:
         """Return settings that verify servers in the same way, but present no certificate."""
         return PortTls(
             Shown(self.shown.chain_pem, self.shown.key_pem, is_certified=False),

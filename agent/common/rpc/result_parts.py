@@ -15,7 +15,7 @@ from agent.common.rpc.calls import Part, Principal, ReadResponse, encode_read_re
 from agent.system.shared_work import Expiring, SharedWork
 from agent.system.slices import in_a_slice, run_sliced
 from mesh.errors import LimitExceeded, NotFound, ProtocolError
-from mesh.model.query import IndexedResult, QueryResultT, ReadMeta, ReadQuery, result_codec
+from mesh.model.query import IndexedResult, ReadMeta, ReadQuery, result_codec
 from mesh.model.slices import Sliced, batches, fits_one_step
 from mesh.model.transaction import ResultRow, TransactionAnswer
 from mesh.wire import Codec, encode
@@ -73,7 +73,7 @@ class ResultSender:
         )  # by result ID and by `id(rows)`
         self._parts: SharedWork[tuple[bytes, int]] = SharedWork(lambda part: len(part[0]), _ENCODED_BYTES_MAX)
 
-    async def first(self, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
+    async def first[QueryResultT](self, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]) -> bytes:
         """Return the RPC response with the first part of a result."""
         rows = _rows_of(answer.value)
         if fits_one_step(rows):
@@ -115,7 +115,7 @@ class ResultReceiver:
     def __init__(self) -> None:
         self._values: SharedWork[Any] = SharedWork()
 
-    async def read(
+    async def read[QueryResultT](
         self, query: ReadQuery[QueryResultT], speaker: Principal, send: Callable[[Part], Awaitable[bytes]]
     ) -> IndexedResult[QueryResultT]:
         """Read a result. The function `send` makes the read call for one part, as `speaker`, and returns the response.

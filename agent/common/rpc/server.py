@@ -91,7 +91,7 @@ class _Opened(NamedTuple):
     peer: str
     caller: Caller
     certificate: PeerCertificate | None
-    calls: "_ServerConnection | None"
+    calls: _ServerConnection | None
     purpose: Purpose
 
 

@@ -110,7 +110,7 @@ class _Series:
 
     __slots__ = ("_aggregate", "_interval", "_key", "_metrics", "count", "recent", "total")
 
-    def __init__(self, metrics: "Metrics", key: MetricKey) -> None:
+    def __init__(self, metrics: Metrics, key: MetricKey) -> None:
         self._metrics = metrics
         self._key = key
         self._interval: _Interval | None = None

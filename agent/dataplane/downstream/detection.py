@@ -97,7 +97,7 @@ class DetectingAcceptor(TcpAcceptor):
     def open_count(self) -> int:
         return len(self.undecided) + len(self.accepted) + len(self.http.accepted)
 
-    def silent_connections(self) -> list["Undecided"]:
+    def silent_connections(self) -> list[Undecided]:
         """Return the connections on which neither side has spoken, such as a pool's, unless HTTP is expected."""
         if self.silence_s == HTTP_SILENCE_S and not self.has_relayed:
             return []
@@ -149,7 +149,7 @@ class DetectingAcceptor(TcpAcceptor):
     def _may_tunnel(self, accepted: Accepted) -> bool:
         return self.may_relay(accepted) and not self.limits_requests
 
-    def expects_http(self, undecided: "Undecided") -> bool:
+    def expects_http(self, undecided: Undecided) -> bool:
         """Return whether earlier connections, or rules that allow the caller only HTTP, suggest a request."""
         if self.may_relay(undecided):
             return self.silence_s == HTTP_SILENCE_S
@@ -165,14 +165,14 @@ class DetectingAcceptor(TcpAcceptor):
         self.silence_s = 0.0
         self._has_seen_greeting = self._has_seen_greeting or is_greeting
 
-    def admit_relay(self, undecided: "Undecided") -> bool:
+    def admit_relay(self, undecided: Undecided) -> bool:
         """Count the connection as TCP, and return whether the policy and the rate limit allow it."""
         self.undecided.remove(undecided)
         self.accepted.add(undecided)
         self.has_relayed = True
         return self._admit(undecided) and self.router.is_within_rate_limit()
 
-    def deny_relay(self, relay: "Undecided", details: str) -> None:
+    def deny_relay(self, relay: Undecided, details: str) -> None:
         """Reset a relay that its `RelayGuard` does not allow."""
         text = "a connection to %s was reset (%s): declare the service's protocol as http, or as tcp to relay it"
         self.reactor.repeats.warning(details, text, self.stats.service_name, details)

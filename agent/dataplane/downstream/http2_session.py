@@ -59,7 +59,7 @@ class ServerStream(StreamEnd, Caller, ResponseWriter):
         "exchange", "must_close",
     )  # fmt: skip
 
-    def __init__(self, session: "Http2Session", stream: Stream) -> None:
+    def __init__(self, session: Http2Session, stream: Stream) -> None:
         super().__init__(session.link, stream)
         self._session = session
         self.exchange: Exchange | None = None
@@ -261,7 +261,7 @@ class DialedStream(ServerStream, UnreachedCall):
 
     __slots__ = ("_late", "_replies")
 
-    def __init__(self, session: "Http2Session", stream: Stream, replies: WithheldReplies) -> None:
+    def __init__(self, session: Http2Session, stream: Stream, replies: WithheldReplies) -> None:
         super().__init__(session, stream)
         self._replies = replies
         self._late: tuple[ResponseHead, RequestHead] | None = None

@@ -37,7 +37,7 @@ class Instance(Protocol):
 
     limits_connections: bool  # the listener has a configured limit
 
-    def is_chosen_by(self, accepted: "HttpAccepted") -> bool:
+    def is_chosen_by(self, accepted: HttpAccepted) -> bool:
         """Return whether the connection's PINGs are meant for the instance."""
 
     def is_remote(self) -> bool:
@@ -52,16 +52,16 @@ class Instance(Protocol):
     def is_in_doubt(self) -> bool:
         """Return whether a probe is outstanding."""
 
-    def is_closed_for(self, accepted: "HttpAccepted") -> bool:
+    def is_closed_for(self, accepted: HttpAccepted) -> bool:
         """Return whether the last probe found the port closed, and the connection's calls have nowhere else to go."""
 
     def doubts_port(self) -> bool:
         """Record that a call has found the port closed. Return whether a probe should confirm that for its client."""
 
-    def serves(self, accepted: "HttpAccepted") -> bool:
+    def serves(self, accepted: HttpAccepted) -> bool:
         """Return whether the connection's calls depend on the instance."""
 
-    def withholds(self, waiter: Waiter, accepted: "HttpAccepted") -> bool:
+    def withholds(self, waiter: Waiter, accepted: HttpAccepted) -> bool:
         """Do as `FreezeWatch.withholds`."""
 
     def leave(self, waiter: Waiter) -> None:
@@ -79,22 +79,22 @@ class Acceptor(Protocol):
     last_idle_s: float  # while draining: how long a connection may wait for its last request
     rng: random.Random
 
-    def exchange(self, caller: Caller, accepted: "HttpAccepted", request: RequestHead) -> Exchange:
+    def exchange(self, caller: Caller, accepted: HttpAccepted, request: RequestHead) -> Exchange:
         """Authorize and route a request, and return its exchange, which has not begun yet."""
 
-    def refused(self, accepted: "HttpAccepted", rejected: Rejected) -> None:
+    def refused(self, accepted: HttpAccepted, rejected: Rejected) -> None:
         """Count and log input that was no valid request."""
 
     def received_other_protocol(self) -> None:
         """Count and log a connection whose data is not HTTP. `refused` is called for it too."""
 
-    def identify(self, accepted: "HttpAccepted") -> bool:
+    def identify(self, accepted: HttpAccepted) -> bool:
         """Identify the caller after the TLS handshake. Return False to reject the connection."""
 
-    def accepted_lingers(self, accepted: "HttpAccepted") -> None:
+    def accepted_lingers(self, accepted: HttpAccepted) -> None:
         """Note that a connection has sent its last response."""
 
-    def accepted_gone(self, accepted: "HttpAccepted") -> None:
+    def accepted_gone(self, accepted: HttpAccepted) -> None:
         """Forget a closed connection."""
 
 
@@ -116,13 +116,13 @@ class Tunnels(Protocol):
 
     forwards_half_close: bool
 
-    def may_tunnel(self, accepted: "HttpAccepted", request: RequestHead) -> bool:
+    def may_tunnel(self, accepted: HttpAccepted, request: RequestHead) -> bool:
         """Return whether the caller may upgrade to another protocol than WebSocket, or use a forward proxy."""
 
     def tunnel_guard(self, protocol: bytes) -> RelayGuard | None:
         """Return the inspection of what a caller sends after such an upgrade, if that is needed."""
 
-    def deny_tunnel(self, accepted: "HttpAccepted", exchange: Exchange, reason: str) -> None:
+    def deny_tunnel(self, accepted: HttpAccepted, exchange: Exchange, reason: str) -> None:
         """Count, log and reset a tunnel."""
 
 

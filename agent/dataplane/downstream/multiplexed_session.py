@@ -26,7 +26,7 @@ class MultiplexedCaller(ServerStream):
 
     __slots__ = ("_has_begun", "_head_bytes", "_owner", "http1")
 
-    def __init__(self, session: "MultiplexedSession", stream: Stream) -> None:
+    def __init__(self, session: MultiplexedSession, stream: Stream) -> None:
         super().__init__(session, stream)
         self.http1 = ServerConnection(session.frames.path_policy)
         self.http1.default_authority = session.default_authority

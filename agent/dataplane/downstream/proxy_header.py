@@ -24,8 +24,8 @@ class ProxyHeaderReader:
         reactor: Reactor,
         sock: Socket,
         peer: Client,
-        done: Callable[["ProxyHeaderReader", Socket, Client], None],
-        gone: Callable[["ProxyHeaderReader", str], None],
+        done: Callable[[ProxyHeaderReader, Socket, Client], None],
+        gone: Callable[[ProxyHeaderReader, str], None],
     ) -> None:
         self.peer = peer
         self._reactor = reactor

@@ -154,7 +154,7 @@ class Routing:
         self._forwarders: dict[Route, RouteForwarder] = {}  # likewise
         self._forwarding: ForwardingContext | None = None
 
-    def adopt(self, former: "Routing | None") -> None:
+    def adopt(self, former: Routing | None) -> None:
         """Create the routes' token buckets. A route that `former` also had keeps its bucket."""
         now = self._reactor.now
         rule: Rule | None = None

@@ -77,10 +77,10 @@ class Acceptor(Protocol):
     keepalive: Keepalive
     connection_defaults: PoolPolicy  # the sidecar's, for whatever the target's policy does not set
 
-    def identify(self, accepted: "TcpAccepted") -> bool:
+    def identify(self, accepted: TcpAccepted) -> bool:
         """Identify and authorize the caller after the TLS handshake. Return False to reject the connection."""
 
-    def accepted_gone(self, accepted: "TcpAccepted") -> None:
+    def accepted_gone(self, accepted: TcpAccepted) -> None:
         """Forget a closed connection."""
 
 
@@ -410,7 +410,7 @@ class TcpAccepted(Accepted):
     def far_connecting(self, sock: Socket) -> None:
         """Handle the start of a connection attempt on this upstream socket."""
 
-    def far_ready(self, far: "TcpDialed") -> None:
+    def far_ready(self, far: TcpDialed) -> None:
         """Start to relay, because the upstream side is connected and verified."""
         relay = self._start_relay(far)
         if first := self._take_first_bytes():
@@ -418,7 +418,7 @@ class TcpAccepted(Accepted):
         if self.saw_eof:
             relay.ended(self)
 
-    def _start_relay(self, far: "TcpDialed") -> Relay:
+    def _start_relay(self, far: TcpDialed) -> Relay:
         self._send_status(RELAY_ACCEPTED)
         if not far.awaits_status:
             self.count_relay()
@@ -452,7 +452,7 @@ class TcpAccepted(Accepted):
                 self.pause_reading()
         relay.received(self, data)
 
-    def far_accepted(self, far: "TcpDialed") -> None:
+    def far_accepted(self, far: TcpDialed) -> None:
         """Handle the next sidecar's report that its application has accepted the connection."""
         self._retained = b""
         if self._relay is not None:
@@ -460,7 +460,7 @@ class TcpAccepted(Accepted):
             if not far.write_blocked:
                 self.resume_reading()
 
-    def far_unreached(self, far: "TcpDialed", reason: str) -> None:
+    def far_unreached(self, far: TcpDialed, reason: str) -> None:
         """Try another endpoint, because the next sidecar has delivered nothing."""
         if self._relay is not None:
             self.target.metrics.endpoint(far.endpoint.place).relays -= 1
@@ -468,7 +468,7 @@ class TcpAccepted(Accepted):
             self.pause_reading()
         self.far_failed(reason)
 
-    def far_busy(self, far: "TcpDialed", *, can_move: bool) -> None:
+    def far_busy(self, far: TcpDialed, *, can_move: bool) -> None:
         """Connect again, elsewhere if possible, because the application's listen queue is full."""
         if self.reactor.now < self._started_at + BUSY_WAIT_S and not self.has_left():
             self._tried = (far.endpoint,) if can_move else ()
@@ -538,7 +538,7 @@ class TcpAccepted(Accepted):
         else:
             self.held.add(self.take_unsent())
 
-    def reader_of(self, count: int) -> "TcpDialed | None":
+    def reader_of(self, count: int) -> TcpDialed | None:
         """Return the upstream side for splicing, but only after the first bytes have shown the protocol."""
         return (
             None if self._awaits_first_bytes or self._retained or isinstance(self.drain, Http1Drain) else self._upstream

@@ -266,7 +266,7 @@ class TcpAcceptor(BaseAcceptor):
         denied.row, denied.on_release = self.row, self.on_release
         return denied
 
-    def adopt(self, former: "TcpAcceptor") -> None:
+    def adopt(self, former: TcpAcceptor) -> None:
         """Take over the open relays of the listener that this one has replaced, and enforce this one's policy."""
         relays = [one for one in former.accepted if one.is_relaying and not one.hello_random]
         for relay in relays:

@@ -131,7 +131,7 @@ class PassedThrough(TcpAccepted):
 
     __slots__ = ("_addresses", "_key", "_outside", "_transparent")
 
-    def __init__(self, transparent: "TransparentAcceptor", sock: Socket, client: Client, to: Address) -> None:
+    def __init__(self, transparent: TransparentAcceptor, sock: Socket, client: Client, to: Address) -> None:
         super().__init__(transparent.reactor, sock, transparent, transparent.target, client)
         self._transparent = transparent
         outside = _ExternalDestination(transparent.target, EndpointConfig("outside", *to))

@@ -141,7 +141,7 @@ class Connection(TransportOwner):
         self.set_deadline(self.reactor.now + HANDSHAKE_TIMEOUT_S)
         self.start_tls(context, server_side=server_side)
 
-    def take_over(self, former: "Connection") -> None:
+    def take_over(self, former: Connection) -> None:
         """Continue on the socket of a connection that is reading. That one counts as closed, but is not `finished`."""
         self.reactor.replace_handler(self.descriptor, self)
         self._enter_setup(OPEN)
@@ -156,7 +156,7 @@ class Connection(TransportOwner):
         if len(self.wire.held) > 0:
             self.reactor.call_soon(self._decode_held)
 
-    def reopen(self, idle: "Connection") -> None:
+    def reopen(self, idle: Connection) -> None:
         """Begin the next relay on an idle connection. `opened` follows, at the callee before this returns."""
         self.take_over(idle)
         if self.wire.open_relay(self):
@@ -504,7 +504,7 @@ class Connection(TransportOwner):
         if not isinstance(error, BlockingIOError):
             self._lose(error.strerror or str(error))
 
-    def _splice(self, onto: "Connection") -> None:
+    def _splice(self, onto: Connection) -> None:
         """Forward the socket's data to `onto` through the pipe."""
         try:
             count = _pipe.fill(self.descriptor)
@@ -901,7 +901,7 @@ class Connection(TransportOwner):
         """Handle a large read, whose buffer the next read or write of any connection may overwrite."""
         self.data_received(_to_bytes(data))
 
-    def reader_of(self, count: int) -> "Connection | None":
+    def reader_of(self, count: int) -> Connection | None:
         """Return the connection that takes up to `count` next bytes unchanged, or None to use `data_received`."""
         return None
 

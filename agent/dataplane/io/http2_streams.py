@@ -23,7 +23,7 @@ class StreamEnd(ABC):
 
     __slots__ = ("_is_shrinking", "deadline", "link", "stream")
 
-    def __init__(self, link: "Link", stream: Stream) -> None:
+    def __init__(self, link: Link, stream: Stream) -> None:
         self.link = link
         self.stream = stream
         self.deadline = NEVER

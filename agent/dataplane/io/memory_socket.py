@@ -107,7 +107,7 @@ class MemorySocket:
 
     # ---- the handshake
 
-    def offer(self, handshakes: LocalHandshakes) -> "MemorySocket":
+    def offer(self, handshakes: LocalHandshakes) -> MemorySocket:
         """Return the server's end, at which the ClientHello has arrived."""
         server = MemorySocket(self._poller, self._remote, self._local)
         self._peer, server._peer, server._handshakes = server, self, handshakes

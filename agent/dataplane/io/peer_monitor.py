@@ -41,7 +41,7 @@ def read_activity(sock: Socket) -> TcpActivity:
     """Return the socket's statistics. A sandbox without `TCP_INFO` appears to have an active peer."""
     try:
         info = _TCP_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size))
-    except (OSError, struct.error):
+    except OSError, struct.error:
         return TcpActivity(0.0, 0.0, 0, unacknowledged=False)
     probes, unacked, sent_ms, data_ms, ack_ms = info
     silent_ms = min(data_ms, ack_ms)

@@ -96,7 +96,7 @@ class LowPriorityLane:
 
     __slots__ = ("_costly", "_due_at", "_events_left", "_poller", "_reactor", "calls", "is_ready", "masks")
 
-    def __init__(self, reactor: "Reactor", *, costly: bool) -> None:
+    def __init__(self, reactor: Reactor, *, costly: bool) -> None:
         self._reactor = reactor
         self._costly = costly
         self.calls: deque[Callable[[], None]] = deque()  # deferred work of its connections
@@ -203,7 +203,7 @@ class NewcomerLane(LowPriorityLane):
 
     __slots__ = ("_begun", "_begun_queue", "_queue", "current", "events")
 
-    def __init__(self, reactor: "Reactor") -> None:
+    def __init__(self, reactor: Reactor) -> None:
         super().__init__(reactor, costly=False)
         self._begun: set[int] = set()
         self.events: dict[int, int] = {}  # the waiting events, whose descriptors are disarmed
@@ -281,7 +281,7 @@ class Timer:
 
     __slots__ = ("_reactor", "callback", "deadline")
 
-    def __init__(self, reactor: "Reactor", deadline: float, callback: Callable[[], None]) -> None:
+    def __init__(self, reactor: Reactor, deadline: float, callback: Callable[[], None]) -> None:
         self._reactor = reactor
         self.deadline = deadline
         self.callback: Callable[[], None] | None = callback
@@ -292,7 +292,7 @@ class Timer:
             self.callback = None
             self._reactor.timer_cancelled()
 
-    def __lt__(self, other: "Timer") -> bool:
+    def __lt__(self, other: Timer) -> bool:
         return self.deadline < other.deadline
 
 

@@ -90,7 +90,7 @@ def is_loopback(address: str) -> bool:
     return address.startswith("127.") or address == "::1"
 
 
-def is_from_this_host(sock: "Socket") -> bool:
+def is_from_this_host(sock: Socket) -> bool:
     """Return whether a connection's peer is a local process, which may be forwarding for a remote one."""
     try:
         peer: str = sock.getpeername()[0]
@@ -100,7 +100,7 @@ def is_from_this_host(sock: "Socket") -> bool:
     return peer == local or is_loopback(peer.removeprefix(_MAPPED))
 
 
-def is_to_host_loopback(sock: "Socket", peer: str) -> bool:
+def is_to_host_loopback(sock: Socket, peer: str) -> bool:
     """Return whether a local process has opened an accepted connection to HOST_LOOPBACK."""
     if not is_loopback(peer.removeprefix(_MAPPED)):
         return False
@@ -188,7 +188,7 @@ def probe_source(application: str, source: str, port: int, wait_s: float) -> boo
         sock.close()
 
 
-def original_destination(sock: "Socket") -> tuple[str, int] | None:
+def original_destination(sock: Socket) -> tuple[str, int] | None:
     """Return the address that a client connected to before the firewall redirected it, or None if it did not."""
     try:
         host, local_port = sock.getsockname()[:2]

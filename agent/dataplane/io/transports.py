@@ -122,7 +122,7 @@ class Transport:
     @abstractmethod
     def with_tls(
         self, owner: TransportOwner, context: ssl.SSLContext, server_name: str | None, *, server_side: bool
-    ) -> "Transport":
+    ) -> Transport:
         """Return the transport that continues this one with TLS."""
 
     def continue_handshake(self, owner: TransportOwner, data: bytes | memoryview) -> None:
@@ -185,7 +185,7 @@ class Transport:
 
     # ---- reuse for consecutive relays
 
-    def with_framing(self, now: float, *, is_caller: bool) -> "Transport":
+    def with_framing(self, now: float, *, is_caller: bool) -> Transport:
         """Return the transport that continues this one with frames, or this one if reuse would save nothing."""
         return self
 

@@ -37,7 +37,7 @@ def bind_control_socket(path: Path) -> trio.SocketListener:
     try:
         probe.settimeout(1.0)
         probe.connect(str(path))
-    except (FileNotFoundError, ConnectionRefusedError):
+    except FileNotFoundError, ConnectionRefusedError:
         pass
     except OSError as error:
         raise ConfigError(f"the control socket {path} cannot be used: {error.strerror or error}") from error

@@ -51,7 +51,7 @@ class AccessLog:
         """Log a finished request. `ended_at` is on the reactor's clock."""
         raise AssertionError("a log has a destination")
 
-    def of_proxy(self, proxy: SidecarConfig, queues: dict[Collector, OtlpQueue]) -> "AccessLog":
+    def of_proxy(self, proxy: SidecarConfig, queues: dict[Collector, OtlpQueue]) -> AccessLog:
         """Return the log as one proxy writes it. `queues` are that proxy's."""
         return self
 

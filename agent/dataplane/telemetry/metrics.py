@@ -375,7 +375,7 @@ class TargetMetrics:
         self.imported: dict[str, TargetMetrics] = {}
         self.by_route: TargetMetrics | None = None  # the requests that a route failed before any attempt
 
-    def of_imported(self, label: str) -> "TargetMetrics":
+    def of_imported(self, label: str) -> TargetMetrics:
         """Return the counters of one remote service."""
         found = self.imported.get(label)
         if found is None:

@@ -17,7 +17,7 @@ import time
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import lru_cache
-from typing import TYPE_CHECKING, Generic, TypeVar
+from typing import TYPE_CHECKING
 from urllib.parse import unquote
 
 import msgspec
@@ -45,8 +45,6 @@ _LOG_SCOPE = bytes_field(1, bytes_field(1, b"mesh.access_log"))
 _LOG_FIELDS = struct.Struct("<BQBQBB")  # the time (1), the observed time (11) and the severity (2), each after its tag
 _INFO = 9
 
-ItemT = TypeVar("ItemT")
-
 
 class LogEntry(msgspec.Struct, frozen=True, gc=False):
     """One access log line, without its line feed. The IDs are 0 if the request has no trace."""
@@ -58,7 +56,7 @@ class LogEntry(msgspec.Struct, frozen=True, gc=False):
     labels: bytes = b""  # the attributes, as a JSON object
 
 
-class OtlpSender(Generic[ItemT]):
+class OtlpSender[ItemT]:
     """A sender of one signal's batches to its collector. `put` never blocks, and only the thread changes the queue."""
 
     def __init__(self, signal: Signal, endpoint: str, encode: Callable[[Sequence[ItemT]], bytes]) -> None:
@@ -155,7 +153,7 @@ class OtlpSender(Generic[ItemT]):
         else:
             self._queue.receive(outcome, time.monotonic(), time.time())
 
-    def _connect(self) -> "httpx.Client":
+    def _connect(self) -> httpx.Client:
         """Create the HTTP client. Raises ConfigError."""
         import httpx
 
@@ -217,7 +215,7 @@ def resource_attributes(hostname: str) -> dict[str, str]:
     return {name: str(value) for name, value in made.attributes.items()}
 
 
-def name_process(resource: "ResourceMessage", hostname: str) -> None:
+def name_process(resource: ResourceMessage, hostname: str) -> None:
     """Set the sender's attributes in a resource message."""
     for name, text in resource_attributes(hostname).items():
         resource.attributes.add(key=name).value.string_value = text

@@ -13,9 +13,8 @@ seventh to every handshake, and sidecars keep their connections open.
 import ssl
 from collections.abc import Sequence
 from pathlib import Path
-from typing import Protocol, cast
 
-from agent.dataplane.tls.libssl import prefer_aes_128, send_only_own_chain
+from agent.dataplane.tls.libssl import send_only_own_chain
 from agent.system.memory_files import load_key_pair
 from mesh.errors import ConfigError
 from mesh.traffic.edge import TlsOptions
@@ -23,15 +22,14 @@ from mesh.traffic.edge import TlsOptions
 # Forward-secret AEAD suites for TLS 1.2 (RFC 9325 section 4.2). All TLS 1.3 suites qualify, and are not set here.
 CIPHERS = "ECDHE+AESGCM:ECDHE+CHACHA20:@SECLEVEL=2"
 _DEFAULT_OPTIONS = TlsOptions()
+_DEFAULT_SUITES = ["TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256", "TLS_AES_128_GCM_SHA256"]
+_FASTEST_FIRST = "TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256"
 
 
-class _Certificate(Protocol):
-    def public_bytes(self, encoding: int) -> bytes: ...
-
-
-class _InnerSslObject(Protocol):
-    def get_unverified_chain(self) -> list[_Certificate] | None: ...
-    def get_verified_chain(self) -> list[_Certificate] | None: ...
+def prefer_aes_128(context: ssl.SSLContext) -> None:
+    """Prefer the fastest suite of TLS 1.3, as Envoy and browsers do, unless `openssl.cnf` has changed the suites."""
+    if [one["name"] for one in context.get_ciphers() if one["protocol"] == "TLSv1.3"] == _DEFAULT_SUITES:
+        context.set_ciphersuites(_FASTEST_FIRST)
 
 
 def _context(
@@ -122,19 +120,9 @@ def client_context(
 
 def peer_chain_der(ssl_object: ssl.SSLObject | ssl.SSLSocket) -> tuple[bytes, ...]:
     """Return the peer's certificates as DER, leaf first. The result is empty if it presented none."""
-    public = getattr(ssl_object, "get_unverified_chain", None)
-    if public is not None:  # Python 3.13 and later
-        return tuple(cast("list[bytes] | None", public()) or ())
-    inner = cast("_InnerSslObject | None", getattr(ssl_object, "_sslobj", None))
-    if inner is None:
-        return ()
-    return tuple(certificate.public_bytes(_ENCODING_DER) for certificate in inner.get_unverified_chain() or ())
+    return tuple(ssl_object.get_unverified_chain())
 
 
 def verified_chain_der(ssl_object: ssl.SSLObject) -> tuple[bytes, ...]:
     """Return the chain from the peer's certificate to a trusted CA as DER. The result is empty after a resumption."""
-    inner = cast("_InnerSslObject", getattr(ssl_object, "_sslobj", None))  # the method is public from Python 3.13
-    return tuple(certificate.public_bytes(_ENCODING_DER) for certificate in inner.get_verified_chain() or ())
-
-
-_ENCODING_DER = 2  # _ssl.ENCODING_DER; X509_FILETYPE_ASN1 in OpenSSL
+    return tuple(ssl_object.get_verified_chain())

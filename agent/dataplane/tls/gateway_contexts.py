@@ -15,9 +15,9 @@ from collections.abc import Sequence
 from functools import lru_cache
 from typing import Final
 
-from agent.dataplane.tls.contexts import CIPHERS
+from agent.dataplane.tls.contexts import CIPHERS, prefer_aes_128
 from agent.dataplane.tls.identity import HTTP_PROTOCOLS
-from agent.dataplane.tls.libssl import prefer_aes_128, send_only_own_chain, set_ticket_key
+from agent.dataplane.tls.libssl import send_only_own_chain, set_ticket_key
 from agent.system.memory_files import as_path
 from mesh.errors import ConfigError
 from mesh.traffic.credentials import Credential

@@ -107,7 +107,7 @@ def switches_at_s(chain_pem: str) -> float:
     """Return the Unix time from which a host certificate replaces a leaf."""
     try:
         return x509.load_pem_x509_certificate(chain_pem.encode()).not_valid_after_utc.timestamp() - SWITCH_S
-    except (ValueError, x509.InvalidVersion):
+    except ValueError, x509.InvalidVersion:
         return float("inf")  # the creation of its TLS context reports this
 
 

@@ -263,7 +263,7 @@ class SidecarIdentity:
         assert der is not None, "a client without a certificate has been refused"
         return describe(der)
 
-    def lacks_roots_of(self, former: "SidecarIdentity") -> bool:
+    def lacks_roots_of(self, former: SidecarIdentity) -> bool:
         """Return whether a root that `former` trusts has been removed."""
         return self is not former and not set(self._material[2]).issuperset(former._material[2])
 

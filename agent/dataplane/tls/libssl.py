@@ -10,11 +10,9 @@ import functools
 import ssl
 import sys
 
-_PYTHON_MAX = (3, 14)  # the last version in which the `SSL_CTX` is known to be the first field of an `SSLContext`
+_PYTHON_MAX = (3, 15)  # the last version in which the `SSL_CTX` is known to be the first field of an `SSLContext`
 _CTRL_MODE, _CTRL_SET_TICKET_KEYS = 33, 59  # openssl/ssl.h
 _MODE_NO_AUTO_CHAIN = 8
-_DEFAULT_SUITES = ["TLS_AES_256_GCM_SHA384", "TLS_CHACHA20_POLY1305_SHA256", "TLS_AES_128_GCM_SHA256"]
-_FASTEST_FIRST = b"TLS_AES_128_GCM_SHA256:TLS_AES_256_GCM_SHA384:TLS_CHACHA20_POLY1305_SHA256"
 
 
 @functools.cache
@@ -28,8 +26,7 @@ def _library() -> ctypes.PyDLL | None:
         library.SSL_CTX_get_options.restype = ctypes.c_uint64
         library.SSL_CTX_ctrl.restype = ctypes.c_long
         library.SSL_CTX_ctrl.argtypes = ctypes.c_void_p, ctypes.c_int, ctypes.c_long, ctypes.c_char_p
-        library.SSL_CTX_set_ciphersuites.argtypes = ctypes.c_void_p, ctypes.c_char_p
-    except (OSError, AttributeError):
+    except OSError, AttributeError:
         return None
     if library.OpenSSL_version_num() != ssl.OPENSSL_VERSION_NUMBER:
         return None
@@ -54,11 +51,3 @@ def send_only_own_chain(context: ssl.SSLContext) -> bool:
     if library is not None:
         library.SSL_CTX_ctrl(_pointer(context), _CTRL_MODE, _MODE_NO_AUTO_CHAIN, None)
     return library is not None
-
-
-def prefer_aes_128(context: ssl.SSLContext) -> None:
-    """Prefer the fastest suite of TLS 1.3, as Envoy and browsers do, unless `openssl.cnf` has changed the suites."""
-    library = _library()
-    suites = [one["name"] for one in context.get_ciphers() if one["protocol"] == "TLSv1.3"]
-    if library is not None and suites == _DEFAULT_SUITES:
-        library.SSL_CTX_set_ciphersuites(_pointer(context), _FASTEST_FIRST)

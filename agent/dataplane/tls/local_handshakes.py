@@ -37,7 +37,7 @@ class LocalHandshakes:
                 if records.continue_handshake(server, records.to_send()) is not None and client_is_done:
                     self._sessions[context] = client, server
                     break
-        except (ssl.SSLError, ValueError):
+        except ssl.SSLError, ValueError:
             pass  # the caller repeats it on a socket, where both sides report the cause
         records.to_send()
         return self._sessions.get(context)

@@ -78,7 +78,7 @@ def continue_handshake(tls: ssl.SSLObject, records: bytes | memoryview) -> bytes
         _openssl(tls).do_handshake()
     except ssl.SSLWantReadError:
         return None
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         _incoming.read()
         raise
     return _incoming.read()
@@ -145,5 +145,5 @@ def end(tls: ssl.SSLObject) -> None:
     """Queue a close_notify."""
     try:
         _openssl(tls).shutdown()
-    except (ssl.SSLError, ValueError):
+    except ssl.SSLError, ValueError:
         return  # the peer's close_notify has not arrived, which is fine

@@ -61,7 +61,7 @@ class BoundChannel(HttpChannel):
             exchange.fail(NEEDS_OWN_CONNECTION)
         super().ready_to_use()
 
-    def bind(self, bindings: "Bindings", client: HttpAccepted, key: str) -> None:
+    def bind(self, bindings: Bindings, client: HttpAccepted, key: str) -> None:
         """Reserve the channel for the client's further requests."""
         self._bindings, self._client, self._key = bindings, client, key
         bindings.channels.add(self)

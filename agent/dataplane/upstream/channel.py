@@ -27,22 +27,22 @@ class ChannelOwner(Endpoint):
 
     __slots__ = ()
 
-    def channel_established(self, channel: "HttpChannel") -> None:
+    def channel_established(self, channel: HttpChannel) -> None:
         """Handle an established connection. The attempt for which it was opened may have ended."""
 
     def channel_failed(self, attempt: Attempt | None, kind: FailureKind, reason: str) -> None:
         """Handle a failed connect. Its request is retried elsewhere or fails."""
 
-    def channel_free(self, channel: "HttpChannel", *, reusable: bool) -> None:
+    def channel_free(self, channel: HttpChannel, *, reusable: bool) -> None:
         """Handle a connection that finished its request: reuse it, pool it, or close it."""
 
     def channel_expired(self, idle_s: float) -> None:
         """Handle a reused connection that the peer closed, unasked, after it had been idle for this long."""
 
-    def channel_deserted(self, channel: "HttpChannel") -> None:
+    def channel_deserted(self, channel: HttpChannel) -> None:
         """Handle a connection whose pending response is no longer needed."""
 
-    def channel_closed(self, channel: "HttpChannel") -> None:
+    def channel_closed(self, channel: HttpChannel) -> None:
         """Handle a closed socket."""
 
 

@@ -181,7 +181,7 @@ class Dialed(Connection):
                 return
         super()._lose(reason)
 
-    def continue_from(self, former: "Dialed") -> None:
+    def continue_from(self, former: Dialed) -> None:
         """Take over an established connection, with its transport and the monitor of its peer."""
         self.take_over(former)
         self.transport, self.established, self._ip_address = former.transport, True, former._ip_address

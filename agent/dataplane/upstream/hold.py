@@ -19,7 +19,7 @@ _LOG = logging.getLogger("mesh.dataplane")
 class HeldRequest(HeldCall):
     """An attempt that has not chosen an endpoint yet."""
 
-    def __init__(self, hold: "Hold", attempt: Attempt, exchange: Exchange) -> None:
+    def __init__(self, hold: Hold, attempt: Attempt, exchange: Exchange) -> None:
         self._hold = hold
         self._bytes = HeldBytes(hold.reactor.capacity)
         self._attempt = attempt

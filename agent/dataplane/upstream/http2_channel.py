@@ -36,22 +36,22 @@ class StreamOwner:
 
     __slots__ = ()
 
-    def http2_ready(self, connection: "Http2Channel") -> None:
+    def http2_ready(self, connection: Http2Channel) -> None:
         """Handle an established connection."""
 
-    def http2_not_spoken(self, connection: "Http2Channel") -> None:
+    def http2_not_spoken(self, connection: Http2Channel) -> None:
         """Handle a peer that did not accept the offer of HTTP/2."""
 
-    def http2_failed(self, connection: "Http2Channel", reason: str) -> None:
+    def http2_failed(self, connection: Http2Channel, reason: str) -> None:
         """Handle a connection that could not be established."""
 
-    def http2_has_room(self, connection: "Http2Channel") -> None:
+    def http2_has_room(self, connection: Http2Channel) -> None:
         """Handle the end of one of the connection's streams."""
 
-    def http2_terms_changed(self, connection: "Http2Channel") -> None:
+    def http2_terms_changed(self, connection: Http2Channel) -> None:
         """Handle a change of the peer's stream limit, its first SETTINGS, or a GOAWAY."""
 
-    def http2_closed(self, connection: "Http2Channel") -> None:
+    def http2_closed(self, connection: Http2Channel) -> None:
         """Handle a closed socket."""
 
 
@@ -60,7 +60,7 @@ class ClientStream(StreamEnd, Channel, RequestWriter):
 
     __slots__ = ("_key", "_late", "_relay", "_upgrade", "attempt", "awaits_continue", "channel", "http2", "reused")
 
-    def __init__(self, channel: "Http2Channel", attempt: Attempt) -> None:
+    def __init__(self, channel: Http2Channel, attempt: Attempt) -> None:
         super().__init__(channel.link, _NOT_BEGUN)
         self.channel = channel
         self.attempt: Attempt | None = attempt
@@ -77,7 +77,7 @@ class ClientStream(StreamEnd, Channel, RequestWriter):
         return self
 
     @property
-    def connection(self) -> "Http2Channel":
+    def connection(self) -> Http2Channel:
         """Return the stream's connection, for logs."""
         return self.channel
 

@@ -42,7 +42,7 @@ class ProbeChannel(Http2Channel):
 
     __slots__ = ("_probe", "has_responded", "is_refused", "is_silent")
 
-    def __init__(self, sock: Socket, probe: "InstanceProbe") -> None:
+    def __init__(self, sock: Socket, probe: InstanceProbe) -> None:
         super().__init__(probe.endpoint.target.reactor, sock, probe.endpoint, probe, offers=False, costly=False)
         self._probe = probe
         self.has_responded = False

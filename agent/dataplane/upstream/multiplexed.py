@@ -33,7 +33,7 @@ class MultiplexedStream(ClientStream):
 
     __slots__ = ("_pool", "_reads", "_was_early", "http1", "is_left")
 
-    def __init__(self, channel: "MultiplexedChannel", attempt: Attempt) -> None:
+    def __init__(self, channel: MultiplexedChannel, attempt: Attempt) -> None:
         super().__init__(channel, attempt)
         self.http2 = False
         self.http1 = ClientConnection()
@@ -129,7 +129,7 @@ class MultiplexedChannel(Http2Channel):
 
     __slots__ = ("pool", "reads")
 
-    def __init__(self, former: HttpChannel, pool: "MultiplexedPool") -> None:
+    def __init__(self, former: HttpChannel, pool: MultiplexedPool) -> None:
         super().__init__(former.reactor, former.sock, former.endpoint, pool, offers=False, costly=False)
         self.pool = pool
         self.reads = 0

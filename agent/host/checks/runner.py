@@ -76,7 +76,7 @@ class CheckRunner:
         forbidden_networks: Sequence[IpNetwork] = (),
         acls_enforced: Callable[[], bool] = bool,
         broker: BrokerClient | None = None,
-        agent_tls: "Callable[[], AgentTls] | None" = None,
+        agent_tls: Callable[[], AgentTls] | None = None,
     ) -> None:
         """Create the runner. `backend` is used to read the health of other nodes, for alias checks.
 

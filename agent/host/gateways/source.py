@@ -5,7 +5,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 from dataclasses import dataclass, field
 from dataclasses import replace as with_fields
 from functools import partial
-from typing import Any, NamedTuple, Protocol, TypeVar
+from typing import Any, NamedTuple, Protocol
 
 import trio
 from msgspec.structs import replace
@@ -65,8 +65,6 @@ LOADING_BACKENDS = 100
 LOADING_PAUSE_S_MAX = 2.0
 INLINE_ENTRIES_MAX = 100  # a larger configuration is compiled in a thread, since that can take seconds
 DENIAL_CHECK_S = 1.0  # nothing reports that the CA has denied a certificate
-
-ResultT = TypeVar("ResultT")
 
 
 @dataclass(frozen=True)
@@ -387,7 +385,7 @@ def _file_certificates(
             yield found
 
 
-async def _compute(config: EffectiveConfig, compute: Callable[[], ResultT]) -> ResultT:
+async def _compute[ResultT](config: EffectiveConfig, compute: Callable[[], ResultT]) -> ResultT:
     """Return the result of a computation whose duration depends on the size of `config`."""
     if len(config.documents) + len(config.entries) <= INLINE_ENTRIES_MAX:
         return compute()

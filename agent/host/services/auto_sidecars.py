@@ -42,7 +42,7 @@ def parse_auto_sidecars(items: Iterable[str]) -> dict[str, int | None]:
             )
         try:
             users[fold(name)] = None if not has_user else int(user) if user.isdecimal() else pwd.getpwnam(user).pw_uid
-        except (KeyError, ValueError):
+        except KeyError, ValueError:
             raise ConfigError(f"connect.auto_sidecars: this host has no user {user!r}; create it first") from None
     return users
 

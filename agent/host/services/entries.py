@@ -41,7 +41,7 @@ class ServiceEntry(msgspec.Struct, frozen=True):
     source: Source
     rights: AclAuthorizer | None = None
 
-    def granted(self, grant: Grant, rights: AclAuthorizer | None = None) -> "ServiceEntry":
+    def granted(self, grant: Grant, rights: AclAuthorizer | None = None) -> ServiceEntry:
         """Return a copy of this entry that records the permissions of the ACL token that registered the service.
 
         `grant` is the summary of the token's host-level permissions, which is stored on disk. `rights`, if given, is
@@ -49,7 +49,7 @@ class ServiceEntry(msgspec.Struct, frozen=True):
         """
         return ServiceEntry(replace(self.stored, grant=grant), self.source, rights.actual if rights else self.rights)
 
-    def continuing(self, former: "ServiceEntry | None") -> "ServiceEntry":
+    def continuing(self, former: ServiceEntry | None) -> ServiceEntry:
         """Return this entry with the `Service` object of the former one, if a workload's new run changes only checks.
 
         The sidecars' manager then reads nothing again. That would cost each restart time for every name in the mesh.
@@ -60,7 +60,7 @@ class ServiceEntry(msgspec.Struct, frozen=True):
         stored = replace(former.stored, checks=self.stored.checks, registered_at_s=self.stored.registered_at_s)
         return replace(self, stored=stored) if (stored, former.source) == (self.stored, self.source) else self
 
-    def left_to(self, check: "CheckEntry", source: Source, token: str) -> "CheckEntry":
+    def left_to(self, check: CheckEntry, source: Source, token: str) -> CheckEntry:
         """Return the entry for an existing check when this service is registered again without that check.
 
         `source` and `token` belong to the new registration. If either has changed, the check is from now on treated as

@@ -12,7 +12,6 @@ import math
 from collections.abc import Sequence
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -28,8 +27,6 @@ FILE_BYTES_MAX = 16 * 1024 * 1024
 RETRY_S = 10.0  # for deferred writes
 
 _LOG = logging.getLogger("mesh.local_state")
-
-StoredT = TypeVar("StoredT")
 
 
 class StoredService(msgspec.Struct, frozen=True):
@@ -233,7 +230,7 @@ def _read_all(
     )
 
 
-def _read_folder(folder: Path, decoder: "msgspec.json.Decoder[StoredT]") -> list[StoredT]:
+def _read_folder[StoredT](folder: Path, decoder: msgspec.json.Decoder[StoredT]) -> list[StoredT]:
     """Decode a directory's files in name order, logging and skipping invalid ones. Raises StorageFailed."""
     values: list[StoredT] = []
     try:

@@ -9,7 +9,6 @@ The agent also stores which external proxies have had an Envoy, because that kee
 import logging
 from collections.abc import Callable
 from pathlib import Path
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -26,7 +25,6 @@ from mesh.names import fold
 
 _LOG = logging.getLogger("mesh.local_state")
 
-T = TypeVar("T")
 _Takeovers = dict[str, tuple[str, str]]  # by folded proxy ID: the service and the kind of the proxy that was taken over
 
 
@@ -86,7 +84,7 @@ class ProxyOwners:
         for service in self.restored:
             _LOG.info("the proxy %s is external: it needs an Envoy, and the workers do not run it", service.service_id)
 
-    async def _load(self, path: Path, kind: type[T], if_invalid: str) -> T | None:
+    async def _load[T](self, path: Path, kind: type[T], if_invalid: str) -> T | None:
         try:
             return msgspec.json.decode(await trio.Path(path).read_bytes(), type=kind) if self._is_stored else None
         except FileNotFoundError:

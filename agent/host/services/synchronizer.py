@@ -245,7 +245,7 @@ class Synchronizer:
     def _note_unconfirmed(self, checks: Iterable[Check]) -> None:
         self._unconfirmed |= {check.check_id: check for check in checks if is_unconfirmed_role(check.check_id)}
 
-    async def _confirm_roles(self, known: "_CatalogCache") -> None:
+    async def _confirm_roles(self, known: _CatalogCache) -> None:
         """Remove the leader's check from each instance whose checks have run. The catalog must have their results."""
 
         def has_results(service_id: str) -> bool:
@@ -343,7 +343,7 @@ class Synchronizer:
         due = (*self._deferred_until.values(), *(denial.retry_at for denial in self._denied.values()))
         return bool(self._updates) or self._has_unwritten or min(due, default=math.inf) <= now
 
-    def _is_fenced(self, known: "_CatalogCache") -> bool:
+    def _is_fenced(self, known: _CatalogCache) -> bool:
         """Return whether another live agent has this node's name, and log that once."""
         own, check = self._node(), known.checks.get("", {}).get(fold(SERF_HEALTH_ID))
         address = known.node.address if known.node and check and check.status == "passing" else own.address
@@ -357,7 +357,7 @@ class Synchronizer:
             )
         return bool(self.rival_address)
 
-    async def _read(self) -> "_CatalogCache":
+    async def _read(self) -> _CatalogCache:
         node = self._node()
         if self._last_known is not None and await self._is_unchanged(node.node):
             return self._last_known
@@ -375,7 +375,7 @@ class Synchronizer:
             return False
         return await self._ask_digest(NodeDigestCall(node=node)) == self._read_digest and not self._must_read
 
-    def _take_over(self, known: "_CatalogCache") -> None:
+    def _take_over(self, known: _CatalogCache) -> None:
         """Start a full sync: queue every service for comparison with `known`, this node's entries in the catalog.
 
         Two things are first copied from the catalog into the local state: the results of checks that have not run since
@@ -395,7 +395,7 @@ class Synchronizer:
         self._agreed = {key: self._agreed[key] for key in keys if key in self._agreed}
         self._unread = keys
 
-    def _rows(self, known: "_CatalogCache", key: str) -> "_Rows":
+    def _rows(self, known: _CatalogCache, key: str) -> _Rows:
         """Return a snapshot of the service with the ID `key`, used to detect changes since the last full sync.
 
         The snapshot holds the local service, its local checks, and the modify indexes of both in the catalog.
@@ -409,7 +409,7 @@ class Synchronizer:
         if service is not None and service.enable_tag_override and self._catalog_services is not None:
             self._catalog_services[fold(service.service_id)] = service
 
-    async def _write_round(self, known: "_CatalogCache") -> None:
+    async def _write_round(self, known: _CatalogCache) -> None:
         """Write all pending local changes to the catalog, then compare and write the next services of a full sync.
 
         Raises MeshError if a request to the servers fails.
@@ -435,7 +435,7 @@ class Synchronizer:
         finally:
             self._round_over.set()
 
-    async def _write(self, known: "_CatalogCache", keys: Sequence[str]) -> int:
+    async def _write(self, known: _CatalogCache, keys: Sequence[str]) -> int:
         """Make the catalog match the local services whose IDs are in `keys`, and return the number of writes needed.
 
         Raises MeshError if a request to the servers fails.
@@ -446,7 +446,7 @@ class Synchronizer:
             self._omits_causes = True
             return await self._write_differences(known, keys)
 
-    async def _write_differences(self, known: "_CatalogCache", keys: Sequence[str]) -> int:
+    async def _write_differences(self, known: _CatalogCache, keys: Sequence[str]) -> int:
         found = {key: service for key in keys if (service := self._state.service(key)) is not None}
         reserved = {key for key, service in found.items() if not _is_for_catalog(service)}
         services = [service for key, service in found.items() if key not in reserved]
@@ -471,7 +471,7 @@ class Synchronizer:
         await trio.lowlevel.checkpoint()  # yield, since thousands of services may need no write
         return len(commands)
 
-    async def _apply_all(self, known: "_CatalogCache", commands: Sequence[Command]) -> None:
+    async def _apply_all(self, known: _CatalogCache, commands: Sequence[Command]) -> None:
         """Send the catalog writes in `commands` to the servers concurrently. Raises the first MeshError that occurs."""
         errors: list[MeshError] = []
         waiting = iter(commands)
@@ -491,7 +491,7 @@ class Synchronizer:
         if errors:
             raise errors[0]
 
-    async def _apply(self, known: "_CatalogCache", command: Command) -> None:
+    async def _apply(self, known: _CatalogCache, command: Command) -> None:
         self._read_digest = b""
         service = command.service if isinstance(command, Register) else None
         if service is not None and gains_authorization(service, known.services.get(fold(service.service_id))):
@@ -561,7 +561,7 @@ class Synchronizer:
                 raise
             return await self._backend.on_behalf(self._state.token_of(service.service_id)).apply(command)
 
-    def _defer(self, known: "_CatalogCache", checks: Iterable[Check]) -> list[str]:
+    def _defer(self, known: _CatalogCache, checks: Iterable[Check]) -> list[str]:
         """Return the IDs of the checks whose catalog update should wait, because only their output has changed.
 
         Also records when each delayed update is due.

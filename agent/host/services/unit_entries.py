@@ -1,7 +1,5 @@
 """Frees the ID of a unit's entry for its application. See `mesh.workloads.lifecycle.registrations`."""
 
-from typing import TypeVar
-
 from msgspec.structs import replace
 
 from agent.common.definitions import ServiceDefinition
@@ -10,8 +8,6 @@ from mesh.model.catalog import Service
 from mesh.model.check import CheckDefinition
 from mesh.model.host_workloads import ASIDE_SUFFIX, KIND_KEY
 from mesh.names import fold
-
-_PartT = TypeVar("_PartT", ServiceDefinition, StoredService)
 
 
 def yields_id(unit: Service, other: Service) -> bool:
@@ -26,7 +22,7 @@ def check_aside(check: CheckDefinition, workload_id: str) -> CheckDefinition:
     return replace(check, service_id=owner, alias_service=target)
 
 
-def part_aside(part: _PartT, workload_id: str) -> _PartT:
+def part_aside[PartT: (ServiceDefinition, StoredService)](part: PartT, workload_id: str) -> PartT:
     """Return a unit's entry under its other ID, or its sidecar with checks that refer to that ID."""
     service = part.service if part.service.kind else replace(part.service, service_id=workload_id + ASIDE_SUFFIX)
     return replace(part, service=service, checks=tuple(check_aside(check, workload_id) for check in part.checks))

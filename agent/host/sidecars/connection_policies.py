@@ -14,7 +14,7 @@ from mesh.effective.config import EffectiveConfig
 from mesh.filters.ext_authz.delegation import enforcing_providers
 from mesh.model.catalog import Service
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.query import ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.query import ListConfigEntries, ReadOptions, ReadQuery
 from mesh.model.workload_identity import UNVERIFIED, declared_identity
 from mesh.names import ServiceRef, fold
 from mesh.resources.names import Labels, labels_of
@@ -83,7 +83,7 @@ class ConnectionPolicies:
             found = _workloads_of([row.service for row in await self._read(health_of(target))], target)
         return {(labels.pairs, port): (labels, port) for labels, port in found or [(labels_of(target, {}), 0)]}.values()
 
-    async def _read(self, query: ReadQuery[QueryResultT]) -> QueryResultT:
+    async def _read[QueryResultT](self, query: ReadQuery[QueryResultT]) -> QueryResultT:
         result = self._backend.read_at_once(query, ReadOptions())
         if result is not None:
             return result.value

@@ -43,7 +43,6 @@ from mesh.model.query import (
     ListUserLogins,
     ListVirtualIps,
     MatchIntentions,
-    QueryResultT,
     ReadMeta,
     ReadOptions,
     ReadQuery,
@@ -271,7 +270,7 @@ class ClusterInputs:
         """True once `chains` has the config entries that all sidecars need."""
         return self._has_entries
 
-    def answer(self, query: ReadQuery[QueryResultT]) -> IndexedResult[QueryResultT] | None:
+    def answer[QueryResultT](self, query: ReadQuery[QueryResultT]) -> IndexedResult[QueryResultT] | None:
         """Return the query's result, as the same object until it changes, or None if it has not arrived.
 
         For a scope, the result is empty and only shows that the scope's entries are in `chains`.
@@ -281,7 +280,7 @@ class ClusterInputs:
         watch = self._watches.get(encode(query))
         return None if watch is None else cast("IndexedResult[QueryResultT] | None", watch.answer)
 
-    def value(self, query: ReadQuery[QueryResultT], otherwise: QueryResultT) -> QueryResultT:
+    def value[QueryResultT](self, query: ReadQuery[QueryResultT], otherwise: QueryResultT) -> QueryResultT:
         """Return the value of the query's result, or `otherwise` if the result has not arrived."""
         result = self.answer(query)
         return otherwise if result is None else result.value

@@ -151,7 +151,7 @@ class CachedRenderer:
         own = self.host, self._acls_enforced(), sidecar, leaf, roots, credentials
         sources = (*own, *results, *entries, *self._keys(former))
         # Identical inputs give the same configuration. Most changes do not affect most sidecars.
-        if len(former.sources) == len(sources) and all(map(operator.is_, former.sources, sources)):
+        if len(former.sources) == len(sources) and all(map(operator.is_, former.sources, sources, strict=False)):
             return former.config
         inputs = self._sidecar_inputs(sidecar, leaf, roots, credentials)
         self.namespace_verdicts.tell(proxy_id, sidecar.namespace if inputs.is_namespace_denied else "")

@@ -91,5 +91,5 @@ class RuleIndex:
             return self._stored
         except FileNotFoundError:
             return 0
-        except (OSError, ValueError):
+        except OSError, ValueError:
             return _UNKNOWN

@@ -2,7 +2,6 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import TypeVar
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
@@ -17,14 +16,13 @@ from mesh.resources.names import Namespaces
 from mesh.traffic.effective import Entries, TrafficConfig
 from mesh.traffic.graph import by_name
 
-ChainT = TypeVar("ChainT")
 _Query = ReadQuery[tuple[ConfigEntry, ...]]
 _Results = dict[_Query, IndexedResult[tuple[ConfigEntry, ...]]]
 
 ATTEMPTS_MAX = 3  # to read all scopes with no write between the reads
 
 
-async def compile_in_scopes(
+async def compile_in_scopes[ChainT](
     backend: Backend, service: str, compiler: Callable[[TrafficConfig], ChainT], homes: Namespaces, options: ReadOptions
 ) -> tuple[ChainT, Entries, dict[ReadQuery[object], ReadMeta]]:
     """Return the service's chain, its config entries, and the queries that were read, with their metadata.

@@ -67,7 +67,7 @@ class Configurator:
         accepted: list[Placed] = []
         try:
             await roll_out(config, targets, self._sockets, accepted)
-        except (Refused, Unreachable):
+        except Refused, Unreachable:
             await self._roll_back(accepted, former)
             self._sockets.close(bound.new)
             raise

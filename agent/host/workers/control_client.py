@@ -125,7 +125,7 @@ class ControlClient:
                     _close_all(call.sockets)
                 call.reply = reply
                 call.done.set()
-        except (ProtocolError, Unreachable):
+        except ProtocolError, Unreachable:
             pass
         finally:
             self.close()

@@ -16,6 +16,7 @@ from agent.dataplane.control import Ack, CloseConnections, ConnectionsReply, Lis
 from agent.host.workers.place import HUNG_S, Worker
 from mesh.errors import Unreachable
 from mesh.proxy.sidecar_config import WorkerConfig
+lazy from mesh.proxyconfig.reauthorization import Reauthorization  # only an upgrade replaces workers
 
 _LOG = logging.getLogger("mesh.supervisor")
 
@@ -68,8 +69,6 @@ class _Reviewer:
         self._interrupted = interrupted
         self._config = config
         self._now_s = now_s
-        from mesh.proxyconfig.reauthorization import Reauthorization  # late: only an upgrade replaces workers
-
         self._core = Reauthorization()
         self._lock = trio.Lock()
         self._is_due = True  # whatever the configuration is

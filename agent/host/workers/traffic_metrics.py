@@ -99,7 +99,7 @@ class TrafficMetricsReader:
         async def ask(worker: Worker) -> None:
             try:
                 reply = await worker.client.call(Count(), timeout_s=WORKER_TIMEOUT_S)
-            except (Unreachable, LimitExceeded):
+            except Unreachable, LimitExceeded:
                 return  # counters are cumulative, so the next poll catches up
             if isinstance(reply, CountReply):
                 found[worker.pid] = reply.shown

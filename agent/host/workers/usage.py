@@ -70,7 +70,7 @@ class ServiceUsage:
         """Request one report, and return the seconds until the next one is due."""
         try:
             reply = await client.call(Usage(), timeout_s=CALL_TIMEOUT_S)
-        except (LimitExceeded, Unreachable):  # the supervisor reports a lost connection
+        except LimitExceeded, Unreachable:  # the supervisor reports a lost connection
             return RETRY_S
         if isinstance(reply, UsageReply):
             self.take(reply.idle_s)

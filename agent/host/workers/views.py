@@ -136,7 +136,7 @@ class WorkerViews:
         workers = self._supervisor.workers
         try:
             replies = await _request_all(workers, FindOutdated(request))
-        except (LimitExceeded, Unreachable):
+        except LimitExceeded, Unreachable:
             return None
         if len(replies) < len(workers):
             return None

@@ -140,7 +140,7 @@ def _workload_of(chain_pem: str, trust_domain: str) -> ServiceRef | None:
         names = certificate.extensions.get_extension_for_class(x509.SubjectAlternativeName).value
         (identity,) = map(parse_spiffe_id, names.get_values_for_type(x509.UniformResourceIdentifier))
         namespace, account = read_subject(certificate.subject)
-    except (x509.ExtensionNotFound, ValueError, MeshError):
+    except x509.ExtensionNotFound, ValueError, MeshError:
         return None
     if identity.trust_domain != trust_domain or not identity.service:
         return None

@@ -95,7 +95,7 @@ class Encoder:
         return {type_url: encoded.resources for type_url, encoded in types.items()}
 
 
-def _encode(type_url: str, former: _Encoded, encoded: _Encoded) -> Generator[None, None, None]:
+def _encode(type_url: str, former: _Encoded, encoded: _Encoded) -> Generator[None]:
     """Fill in `encoded` from its values, and yield after each one that had to be converted."""
     for name, value in encoded.values.items():
         if former.values.get(name) is value and name not in former.problems:

@@ -6,7 +6,7 @@ import ssl
 from collections.abc import AsyncIterator, Mapping
 from contextlib import ExitStack, asynccontextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import httpcore
 import httpx
@@ -23,7 +23,6 @@ from mesh.kubernetes.deep_json import decoded_to_depth
 from mesh.kubernetes.kinds import Json, Key, Kind
 from mesh.names import bracketed
 
-T = TypeVar("T")
 Params = Mapping[str, str | int]
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
@@ -97,7 +96,7 @@ class KubeClient:
         self._http = http
         self._token = token
 
-    async def get(self, kind: Kind, key: Key, as_type: type[T]) -> T | None:
+    async def get[T](self, kind: Kind, key: Key, as_type: type[T]) -> T | None:
         """Return an object, or None if it does not exist."""
         try:
             return msgspec.json.decode(await self.request("GET", kind.path(*key)), type=as_type)

@@ -4,7 +4,7 @@ import logging
 import random
 from collections.abc import AsyncIterator, Callable, Hashable, Iterator, Mapping
 from contextlib import contextmanager
-from typing import Final, Generic, TypeVar
+from typing import Final
 
 import httpx
 import msgspec
@@ -17,9 +17,6 @@ from mesh.errors import Unreachable
 from mesh.kubernetes.deep_json import decoded_to_depth
 from mesh.kubernetes.kinds import Key, Kind
 from mesh.kubernetes.objects import Object, Part
-
-ObjectT = TypeVar("ObjectT", bound=Object)
-ItemT = TypeVar("ItemT", bound=Hashable)
 
 PAGE_OBJECTS: Final = 500  # client-go's default
 WATCH_S: Final = 120  # the server ends each watch after this time, so a dead connection is noticed shortly afterwards
@@ -55,7 +52,7 @@ class _Failure(msgspec.Struct):
     details: _Details = _Details()
 
 
-class Pending(Generic[ItemT]):
+class Pending[ItemT: Hashable]:
     """A set of items that need work. An item that is added again before it is taken counts once."""
 
     def __init__(self) -> None:
@@ -82,7 +79,7 @@ class Pending(Generic[ItemT]):
         return items
 
 
-class Informer(Generic[ObjectT]):
+class Informer[ObjectT: Object]:
     """The objects of one kind in `namespace`, or in all. They stay as they are while the API server is unreachable.
 
     `objects` is incomplete until `synced` is set, so nothing may be deleted on its account before then. With

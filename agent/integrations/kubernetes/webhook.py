@@ -5,7 +5,7 @@ import secrets
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -41,8 +41,6 @@ from mesh.kubernetes.resources.wanted import EntryKey
 from mesh.model.config_entry import ConfigEntry
 from mesh.resources.gateway_api.parents import SERVICE_ENTRY
 from mesh.resources.ingress.schemas import INGRESS_CLASS
-
-T = TypeVar("T")
 
 _REVIEW_BYTES_MAX: Final = 4 << 20  # the API server accepts objects of up to 3 MiB
 _LOOKUPS_MAX: Final = 4  # concurrent reads from the API server, since callers are not authenticated
@@ -175,7 +173,7 @@ class Validator:
             is_complete = rows is not None
         return _response(write, Verdict(warnings=tuple(warnings if is_complete else (SKIPPED, *warnings))))
 
-    async def _in_thread(self, work: Callable[[], T]) -> T:
+    async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._analysis_thread)
 
     async def _absent(self, wanted: Sequence[Origin]) -> set[Origin]:

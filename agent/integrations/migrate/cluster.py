@@ -6,15 +6,12 @@ taken.
 
 import copy
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 import httpx
 import msgspec
 
 from agent.common.http.api_client import Client, Params, is_filtered, shown_path
 from mesh.errors import PermissionDenied, ProtocolError
-
-T = TypeVar("T")
 
 
 class Cluster(Client):
@@ -33,17 +30,17 @@ class Cluster(Client):
         self.missing_kinds: dict[str, set[str]] = {}  # the kinds of config entries that each build of Consul rejected
         self._before_write: Callable[[], None] = lambda: None
 
-    def guarded(self, before_write: Callable[[], None]) -> "Cluster":
+    def guarded(self, before_write: Callable[[], None]) -> Cluster:
         """Return a client that calls `before_write` immediately before each request other than a GET."""
         client = copy.copy(self)
         client._before_write = before_write
         return client
 
-    def get(self, path: str, as_type: type[T], params: Params | None = None) -> T:
+    def get[T](self, path: str, as_type: type[T], params: Params | None = None) -> T:
         """Send a GET request and return the decoded JSON."""
         return self.decoded(self.call("GET", path, None, params), as_type)
 
-    def decoded(self, response: httpx.Response, as_type: type[T]) -> T:
+    def decoded[T](self, response: httpx.Response, as_type: type[T]) -> T:
         """Return the JSON of a response. Raise ProtocolError if it is something else."""
         try:
             return msgspec.json.decode(response.content, type=as_type)

@@ -61,7 +61,7 @@ class _Source:
         self._file, self._text, self._lines_before = file, text, lines_before
 
     @cached_property
-    def _root(self) -> "yaml.Node | None":
+    def _root(self) -> yaml.Node | None:
         # libyaml rejects the escaped surrogates of JSON. The replacement keeps every position.
         return yaml_root(self._text.replace("\\ud", "\\u0").replace("\\uD", "\\u0"))
 

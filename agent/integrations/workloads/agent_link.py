@@ -4,7 +4,7 @@ import logging
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
 from functools import partial
-from typing import Final, Literal, NoReturn, TypeVar
+from typing import Final, Literal, NoReturn
 from weakref import WeakValueDictionary
 
 import msgspec
@@ -38,7 +38,6 @@ from mesh.workloads.lifecycle.restart import SUCCESSOR_S
 
 _LOG = logging.getLogger("mesh.workloads")
 
-T = TypeVar("T")
 
 AGENT_WAIT_S: Final = 10.0  # covers a restart of the agent; at boot, Docker's API waits this long too
 DRAIN_S: Final = 10.0  # the agent gives up after 8 s
@@ -102,7 +101,7 @@ class AgentLink:
         """Return the containers that one without a sidecar may call. Raises MeshError."""
         return _decode(await self._call("PUT", "workloads/guest", spec), GuestAccess)
 
-    async def read(self, path: str, as_type: type[T]) -> T:
+    async def read[T](self, path: str, as_type: type[T]) -> T:
         """Read any route of the API. Raises MeshError."""
         return _decode(await self._client.call("GET", path), as_type)
 
@@ -304,7 +303,7 @@ def is_outage(error: Exception) -> bool:
     return isinstance(error, Unreachable) or (isinstance(error.__cause__, ApiError) and error.__cause__.status >= 500)
 
 
-async def _retry_until(deadline: float, call: Callable[[], Awaitable[T]]) -> T:
+async def _retry_until[T](deadline: float, call: Callable[[], Awaitable[T]]) -> T:
     while True:
         try:
             return await call()
@@ -314,7 +313,7 @@ async def _retry_until(deadline: float, call: Callable[[], Awaitable[T]]) -> T:
         await trio.sleep(_RETRY_S)
 
 
-def _decode(data: bytes, as_type: type[T]) -> T:
+def _decode[T](data: bytes, as_type: type[T]) -> T:
     try:
         return msgspec.json.decode(data, type=as_type)
     except msgspec.MsgspecError as error:

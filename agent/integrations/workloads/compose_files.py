@@ -43,7 +43,7 @@ class Invocation(msgspec.Struct, frozen=True, kw_only=True):
     variables: dict[str, str] = {}
 
     @classmethod
-    def here(cls, files: Sequence[Path], name: str, env_files: Sequence[Path]) -> "Invocation":
+    def here(cls, files: Sequence[Path], name: str, env_files: Sequence[Path]) -> Invocation:
         """Return the invocation with these flags, in this process's folder and environment."""
         logical = os.path.abspath(os.environ.get("PWD", ""))  # as for Compose, a link such as `current` is not resolved
         return cls(
@@ -257,7 +257,7 @@ def _run(invocation: Invocation, files: Sequence[str], text: str, *flags: str) -
     except (Refused, FileNotFoundError) as error:
         try:
             run_program("docker", "compose", "version")
-        except (Refused, FileNotFoundError):
+        except Refused, FileNotFoundError:
             raise Refused("`docker compose` does not run; install Docker with Compose 2 or newer") from error
         raise Refused(f"`docker compose config` failed: {error}") from error
 

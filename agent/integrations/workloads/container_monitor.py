@@ -101,7 +101,7 @@ class ContainerMonitor:
             try:
                 container.update(await engine.inspect(record.id))
                 self.publish(container)
-            except (MeshError, OSError):
+            except MeshError, OSError:
                 await trio.sleep(_INSPECT_RETRY_S)
             else:
                 inspected_at = trio.current_time()

@@ -140,7 +140,7 @@ class Containers:
                 attempt.subject = f"container {record.name}"
                 self._agent.retain(record.workload_id)
                 self._open(record)
-            except (MeshError, OSError):  # it has exited
+            except MeshError, OSError:  # it has exited
                 path.unlink(missing_ok=True)
                 if record is not None:
                     self._agent.remove(record.workload_id)

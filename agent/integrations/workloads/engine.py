@@ -12,7 +12,7 @@ from collections.abc import AsyncIterator, Callable, Collection, Iterator
 from contextlib import suppress
 from datetime import UTC, datetime
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import httpx
 import msgspec
@@ -39,8 +39,6 @@ from mesh.workloads.labels import (
     with_engine_ports,
 )
 from mesh.workloads.neighbours import ANY_NETWORK, Member, Neighbours
-
-T = TypeVar("T")
 
 _ENGINES_HOSTS_FILE: Final = re.compile(r".*/[0-9a-f]{64}/(userdata/)?hosts")
 _DOCKER_FILE: Final = "config.v2.json"
@@ -321,7 +319,7 @@ class RuntimeState(msgspec.Struct, frozen=True, kw_only=True):
     def engine(self) -> str:
         return "Podman" if (self.annotations or {}).get("io.container.manager") == "libpod" else "Docker"
 
-    def read_bundle(self) -> "Bundle":
+    def read_bundle(self) -> Bundle:
         """Return the container's configuration. Raises MeshError or OSError."""
         return _read(Path(self.bundle, "config.json"), Bundle)
 
@@ -378,7 +376,7 @@ class Bundle(msgspec.Struct, frozen=True, kw_only=True):
         return Path(source)
 
 
-def decode(data: bytes | str, as_type: type[T]) -> T:
+def decode[T](data: bytes | str, as_type: type[T]) -> T:
     """Decode JSON from an engine or a runtime. Raises ProtocolError."""
     try:
         return msgspec.json.decode(data, type=as_type)
@@ -386,7 +384,7 @@ def decode(data: bytes | str, as_type: type[T]) -> T:
         raise ProtocolError(f"invalid data from the container engine: {error}") from error
 
 
-def _read(path: Path, as_type: type[T]) -> T:
+def _read[T](path: Path, as_type: type[T]) -> T:
     if path.stat().st_size > FILE_BYTES_MAX:
         raise LimitExceeded(f"{path} has over {FILE_BYTES_MAX} bytes; shorten the labels or the environment")
     return decode(path.read_bytes(), as_type)

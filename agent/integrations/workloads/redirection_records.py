@@ -58,7 +58,7 @@ def recorded() -> list[str]:
     """Return the IDs of the sidecars that have a record. Only root sees any."""
     try:
         tables = [name.removesuffix(_SUFFIX) for name in os.listdir(FOLDER) if name.endswith(_SUFFIX)]
-    except (FileNotFoundError, PermissionError):
+    except FileNotFoundError, PermissionError:
         return []
     return sorted(filter(None, map(proxy_id_of, tables)))
 

@@ -79,7 +79,7 @@ class UnusedNames:
         self._queue: dict[str, float] = {}  # since when each name has waited
         self._idle = trio.Event()
 
-    def seen_with(self, dns: StubSettings) -> "UnusedNames":
+    def seen_with(self, dns: StubSettings) -> UnusedNames:
         """Return the cache for a container's settings. Each has its own task, so a dead server delays no other."""
         cache = self._by_settings.pop(dns.lines(), None) or UnusedNames(self._nursery, dns=dns)
         self._by_settings[dns.lines()] = cache

@@ -56,7 +56,7 @@ class Admission(msgspec.Struct, frozen=True):
     reason: str = ""
     is_default: bool = False  # no rule matched
 
-    def with_remark(self, remark: str) -> "Admission":
+    def with_remark(self, remark: str) -> Admission:
         """Return the decision with a remark in parentheses, unless that is empty."""
         if not remark:
             return self
@@ -103,7 +103,7 @@ class InboundSidecar:
         )
         self._rendered = self._render(self._inputs)
 
-    def _render(self, inputs: SidecarInputs) -> "_Rendered | None":
+    def _render(self, inputs: SidecarInputs) -> _Rendered | None:
         inbound = inbound_listener(inputs, self._proxy, [])
         if inbound is None:
             return None
@@ -177,7 +177,7 @@ class InboundSidecar:
             decision = decision.with_remark("connections that are not HTTP are denied")
         return decision, with_sent_path(head).target.decode(errors="replace") if decision.status == 200 else ""
 
-    def _decide_connection(self, caller: ServiceRef, rendered: "_Rendered", address: str) -> Admission:
+    def _decide_connection(self, caller: ServiceRef, rendered: _Rendered, address: str) -> Admission:
         inputs, listener = self._inputs, rendered.listener
         verdict = connection_verdict(rendered.rules, caller, address)
         default_port = self._proxy.local_service_port or _ANY_PORT
@@ -192,7 +192,7 @@ class InboundSidecar:
         self,
         caller: ServiceRef,
         head: RequestHead,
-        rendered: "_Rendered",
+        rendered: _Rendered,
         fetchable: Container[KeySource],
         address: str,
     ) -> Admission:

@@ -115,7 +115,7 @@ class Arrivals:
 
     def in_cluster(
         self, located: Located, config: EffectiveConfig, intentions: Intentions, *, default_allow: bool
-    ) -> "Arrivals":
+    ) -> Arrivals:
         """Return the decisions on the same request in another cluster. That cluster adds no sources of JWT keys."""
         return Arrivals(
             self.caller,

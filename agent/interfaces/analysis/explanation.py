@@ -304,7 +304,7 @@ def _unless_mismatched(
     return (_protocol_mismatch(asked, reports) if may_mismatch else None) or admission
 
 
-def _shown_protocol(listener: ListenerConfig, called: "CalledPort", arrival: Arrival) -> str:
+def _shown_protocol(listener: ListenerConfig, called: CalledPort, arrival: Arrival) -> str:
     """Return the protocol of the caller's side if that parses or routes the call, and otherwise the destination's."""
     is_routed = listener.router.all_tcp_routes and not called.listener.detects
     return called.protocol if listener.protocol == "http" or is_routed else arrival.protocol or called.protocol
@@ -332,7 +332,7 @@ async def _call_to_host(
 def _path_effects(
     asked: ExplainedRequest,
     caller: Caller,
-    called: "CalledPort",
+    called: CalledPort,
     inputs: UpstreamInputs,
     config: EffectiveConfig,
     choice: RouteChoice,
@@ -356,7 +356,7 @@ def _undeclared_problems(render: UpstreamRender, choice: RouteChoice) -> Iterato
         yield f"{no_calls_by_name(rows)}; for each container, {DECLARE_PORT}"
 
 
-def _chosen_by_caller(called: "CalledPort", choice: RouteChoice) -> Iterator[str]:
+def _chosen_by_caller(called: CalledPort, choice: RouteChoice) -> Iterator[str]:
     """Yield a note if the explanation shows the call to one neighbour, although the short name leads to several."""
     shown = {endpoint.id for share in choice.shares for endpoint in share.target.endpoints}
     near = {endpoint_id(row) for row, _address in called.neighbours}
@@ -391,7 +391,7 @@ async def _without_receiver(
 
 async def _route(
     asked: ExplainedRequest,
-    called: "CalledPort",
+    called: CalledPort,
     caller: Caller,
     entries: Entries,
     located: Located,

@@ -2,7 +2,7 @@
 
 import time
 from collections.abc import Container, Iterable, Sequence
-from typing import TYPE_CHECKING, NamedTuple
+from typing import NamedTuple
 
 from agent.cluster.jwks.fetch import fetch_keys
 from mesh.authz import Policy, Verdict
@@ -24,9 +24,7 @@ from mesh.proxy.verbatim import VerbatimChecks
 from mesh.proxyconfig.listener import AuthorizationConfig, HttpConfig, ListenerConfig, listener_config
 from mesh.resources.token_providers import with_keys
 from mesh.traffic.route import Rule
-
-if TYPE_CHECKING:  # the filters load at the first explanation, and not at the agent's start
-    from mesh.filters.chain import Modules
+lazy from mesh.filters.chain import Modules, explain_filters, final_filters, listener_filters, module_builders
 
 
 class AnyConnection(NamedTuple):
@@ -90,8 +88,6 @@ async def run_filters(
     address: str = "",
 ) -> tuple[Call, list[str]]:
     """Pass a request through a listener's filters. Also return a message for each key that could not be fetched."""
-    from mesh.filters.chain import explain_filters, listener_filters
-
     access, call = ExplainedAccess(time.time()), Call(AnyConnection(caller, address), head, 0.0)
     access.ext_authz, access.login_providers = config.ext_authz, config.logins
     access.compile_policy(config)
@@ -103,8 +99,6 @@ async def run_filters(
 
 def path_rejection(listener: ListenerConfig, router: Router, route: Route, head: RequestHead) -> Reply | None:
     """Return a gateway's response if a reading or a rewrite of the path would skip another rule's protection."""
-    from mesh.filters.chain import explain_filters
-
     config = listener.authorization
     if config is None or not listener.is_chain:
         return None
@@ -118,17 +112,13 @@ def path_rejection(listener: ListenerConfig, router: Router, route: Route, head:
 
 def final_notes(config: AuthorizationConfig, rule: Rule | None, head: RequestHead) -> tuple[str, ...]:
     """Return the conditions under which a request passes the final filters of a listener and of its rule."""
-    from mesh.filters.chain import explain_filters, final_filters
-
     access, call = ExplainedAccess(0.0), Call(AnyConnection(ServiceRef("")), head, 0.0)
     access.ext_authz = config.ext_authz
     explain_filters(final_filters(access, rule, None, _modules(config)), call)
     return call.notes
 
 
-def _modules(config: AuthorizationConfig) -> "Modules":
-    from mesh.filters.chain import Modules, module_builders
-
+def _modules(config: AuthorizationConfig) -> Modules:
     modules = Modules(module_builders(None))
     modules.update(config, None, None)
     return modules

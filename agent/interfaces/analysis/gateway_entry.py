@@ -54,7 +54,7 @@ def parse_url(text: str) -> Url:
     try:
         parts = urlsplit(text if "://" in text else f"http://{text}")
         host, port = parts.hostname, parts.port or _DEFAULT_PORTS[parts.scheme]
-    except (ValueError, KeyError):
+    except ValueError, KeyError:
         host = None
     if not host or not port:
         raise InvalidRequest(f"{text!r} is not a URL such as https://shop.example/cart or tcp://db.example:5432")

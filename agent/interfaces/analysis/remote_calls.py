@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping
 from functools import partial
-from typing import Final, NamedTuple, TypeVar, cast
+from typing import Final, NamedTuple, cast
 
 import trio
 
@@ -26,8 +26,6 @@ from mesh.names import fold
 from mesh.proxyconfig.upstreams import UpstreamRender
 from mesh.traffic.chain import ChainTarget, Instances
 from mesh.traffic.remote_chains import RemoteInputs, datacenters_of
-
-T = TypeVar("T")
 
 WAN_WAIT_S: Final = 5.0  # for all reads from other datacenters in one explanation
 
@@ -88,7 +86,7 @@ class RemoteCalls:
                 if isinstance(error, PermissionDenied):
                     self._unread[label] = f"the token lacks service:read on {service}"
 
-    async def in_datacenter(self, origin: Origin, read: Callable[[Backend], Awaitable[T]]) -> T:
+    async def in_datacenter[T](self, origin: Origin, read: Callable[[Backend], Awaitable[T]]) -> T:
         """Run reads in another datacenter with the caller's token. Raise MeshError if they fail or take too long."""
         cluster = self._located.remotes.cluster(origin)
         if cluster is None or cluster.problem:

@@ -29,6 +29,7 @@ from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.traffic.route import DirectResponse, RouteTable, Rule, VirtualHost
 from mesh.traffic.tcp_route import rule_for
+lazy from mesh.filters.chain import explain_filters, route_filters
 
 SKIPPED_MAX = 100  # rules whose failed conditions are described
 
@@ -197,8 +198,6 @@ def _context(route: Route, head: RequestHead, target: str = "") -> EditContext:
 
 def _local_responses(route: Route, head: RequestHead) -> Iterator[LocalResponse]:
     """Yield the responses of the route's filters, and its redirect or direct response for the other requests."""
-    from mesh.filters.chain import explain_filters, route_filters  # late, as in `filters`
-
     call = Call(AnyConnection(ServiceRef("")), head, 0.0)
     call.response_edits, call.context = route.response_edits, _context(route, head)
     explain_filters(route_filters(route, None, random.Random(0)), call)

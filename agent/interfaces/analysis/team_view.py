@@ -17,7 +17,7 @@ from mesh.gateways.resource_access import may_manage, may_manage_service
 from mesh.gateways.status import problems_of
 from mesh.gateways.unserved import is_route, source_of, undefined_providers
 from mesh.model.config_entry import RESOURCE, ConfigEntry
-from mesh.model.query import IndexedResult, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.query import IndexedResult, ListConfigEntries, ReadOptions, ReadQuery
 from mesh.names import fold
 from mesh.resources.document import document_of
 from mesh.traffic.effective import Entries
@@ -31,7 +31,9 @@ class _WithResources:
         self._callers = callers
         self._agents_own = agents_own
 
-    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT]:
         is_unfiltered = cast(object, query) == _ALL_RESOURCES
         return await (self._agents_own if is_unfiltered else self._callers).read(query, options)
 

@@ -41,7 +41,7 @@ LIMITS = HttpLimits(  # tight limits, because a probe is one small packet
 class Running(NamedTuple):
     """The agent components that probes inspect."""
 
-    cluster: "ServerCluster | ClientCluster"
+    cluster: ServerCluster | ClientCluster
     joining: Joining
     host: Host
 

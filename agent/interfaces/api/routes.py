@@ -146,7 +146,7 @@ class Api:
         self,
         config: AgentConfig,
         runtime: Runtime,
-        cluster: "ServerCluster | ClientCluster",
+        cluster: ServerCluster | ClientCluster,
         host: Host,
         cache: ReadCache,
         metrics: Metrics,

@@ -165,7 +165,7 @@ class DnsServer:
                     self._drop("connections", f"{client}: too many connections")
                     return
                 await self._serve_questions(stream, client)
-            except (trio.BrokenResourceError, trio.TooSlowError, OSError):
+            except trio.BrokenResourceError, trio.TooSlowError, OSError:
                 pass  # the client disconnected or timed out
             except ProtocolError as error:
                 self._drop("malformed", f"{client}: {error}")

@@ -67,7 +67,7 @@ class DnsSolving:
         self._changes.pop(record.key, None)
         await self._change("cleanup", record)
 
-    async def _lookups(self) -> "Lookups":
+    async def _lookups(self) -> Lookups:
         await trio.to_thread.run_sync(importlib.import_module, "agent.server.acme.name_servers")  # it takes 0.1 s
         from agent.server.acme.name_servers import DNS_PORT, Lookups
 

@@ -3,7 +3,7 @@
 import logging
 from collections.abc import Awaitable, Callable, Iterator
 from functools import partial
-from typing import TYPE_CHECKING, Final, TypeVar
+from typing import TYPE_CHECKING, Final
 
 import trio
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
@@ -57,7 +57,6 @@ if TYPE_CHECKING:
     from agent.server.acme.client import Account
 
 _LOG = logging.getLogger("mesh.acme")
-_ResultT = TypeVar("_ResultT")
 
 STEP_S_MAX: Final = 120.0  # an order for 100 names takes 200 requests
 DNS_STEP_S_MAX: Final = 600.0
@@ -282,7 +281,7 @@ def _needs(action: Action, request: Request) -> set[object]:
     return {request.secret} if action == "check" else {request.secret, request.account}
 
 
-async def _attempt_dns(step: Callable[[], Awaitable[_ResultT]]) -> _ResultT | Failed:
+async def _attempt_dns[ResultT](step: Callable[[], Awaitable[ResultT]]) -> ResultT | Failed:
     try:
         with trio.move_on_after(DNS_STEP_S_MAX):
             return await step()

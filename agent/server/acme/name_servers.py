@@ -128,7 +128,7 @@ def system_resolvers() -> list[Address]:
     """Return the resolvers in /etc/resolv.conf. Raises DnsError if it has none."""
     try:
         return [(str(one), DNS_PORT) for one in dns.resolver.Resolver().nameservers]
-    except (dns.exception.DNSException, ValueError):
+    except dns.exception.DNSException, ValueError:
         raise DnsError("the leader has no resolver in /etc/resolv.conf; set `acme.dns_servers`") from None
 
 
@@ -166,7 +166,7 @@ async def _exchange(message: dns.message.Message, address: Address, *, uses_tcp:
             return (await dns.asyncquery.udp_with_fallback(message, host, port=port, ignore_unexpected=True))[0]
     except trio.TooSlowError:
         cause = f"did not respond within {QUERY_TIMEOUT_S:g} s"
-    except (dns.tsig.PeerBadKey, dns.tsig.PeerBadSignature):
+    except dns.tsig.PeerBadKey, dns.tsig.PeerBadSignature:
         cause = "rejected the TSIG key; check its name, algorithm and secret"
     except dns.tsig.PeerBadTime:
         cause = "rejected the TSIG signature's time; check both clocks"

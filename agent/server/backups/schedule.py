@@ -9,7 +9,6 @@ import logging
 import math
 from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 from msgspec.structs import replace
@@ -29,8 +28,6 @@ CHANGES_S = 30.0  # between the leader's checks for changes
 PAUSE_FACTOR = 10  # an early backup waits this many times the duration of the last one, which bounds their CPU time
 NOT_READY_S = 1.0  # a new leader needs a moment to commit its first entries
 DISK_S = 1800.0  # deadline of one operation on the directory, which may be a hung network mount
-
-T = TypeVar("T")
 
 
 class ScheduledBackups:
@@ -83,7 +80,7 @@ class ScheduledBackups:
                 self._early_from = math.inf
             try:
                 wait_s = await self._back_up_if_due()
-            except (NotLeader, NoLeader):
+            except NotLeader, NoLeader:
                 wait_s = NOT_READY_S
             except (OSError, trio.TooSlowError) as error:
                 self._report_failure(str(error) or f"the disk did not respond within {DISK_S:.0f} s")
@@ -149,6 +146,6 @@ class ScheduledBackups:
             reason,
         )
 
-    async def _on_disk(self, action: Callable[[], T]) -> T:
+    async def _on_disk[T](self, action: Callable[[], T]) -> T:
         with trio.fail_after(DISK_S):
             return await trio.to_thread.run_sync(action, abandon_on_cancel=True, limiter=self._one_thread)

@@ -138,7 +138,7 @@ def is_from_consul(meta_json: bytes) -> bool:
     """Return whether an archive's meta.json was written by Consul, which lists the Raft peers in it."""
     try:
         fields = msgspec.json.decode(meta_json, type=dict[str, msgspec.Raw])
-    except (msgspec.DecodeError, ValueError):
+    except msgspec.DecodeError, ValueError:
         return False
     return "Datacenter" not in fields and ("Configuration" in fields or "Peers" in fields)
 

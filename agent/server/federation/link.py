@@ -21,15 +21,7 @@ from mesh.model.ca import CaRoots
 from mesh.model.cause_sentences import for_previous
 from mesh.model.check import ServiceHealth
 from mesh.model.command import Command, CommandResult, Rejected, RemoteClusterSet
-from mesh.model.query import (
-    GetCaRoots,
-    IndexedResult,
-    ListMeshGateways,
-    ListServiceHealth,
-    QueryResultT,
-    ReadOptions,
-    ReadQuery,
-)
+from mesh.model.query import GetCaRoots, IndexedResult, ListMeshGateways, ListServiceHealth, ReadOptions, ReadQuery
 from mesh.model.remotes import IMPORTED_SERVICES_MAX, ImportChange, Origin, RemoteCluster, gateway_addresses
 from mesh.model.wan_addresses import by_wan_addresses
 from mesh.state.remotes import batches, differences
@@ -105,7 +97,9 @@ class Link:
 
     # -- reading
 
-    async def _read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def _read[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT]:
         """Read from the datacenter. Its servers are checked afterwards too, because a blocking query takes long."""
         self._require_servers()
         response = await self._federation.backend.in_datacenter(self._origin.datacenter).read(query, options)
@@ -138,7 +132,7 @@ class Link:
 
         await follow_reads(read, self._take_roots, name=str(self._origin), rng=self._federation.rng)
 
-    async def _follow(self, query: ReadQuery[QueryResultT], take: Callable[[QueryResultT], None]) -> None:
+    async def _follow[QueryResultT](self, query: ReadQuery[QueryResultT], take: Callable[[QueryResultT], None]) -> None:
         async def read(options: ReadOptions) -> IndexedResult[QueryResultT]:
             await self._is_reachable.wait()
             return await self._read(query, options)

@@ -11,7 +11,7 @@ import logging
 import math
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from random import Random
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 import trio
 
@@ -41,7 +41,6 @@ from mesh.raft.ready import Compaction, LeadershipChanged, Ready, SlowApply, Wri
 from mesh.raft.replication import ChunkWanted
 
 _LOG = logging.getLogger("mesh.raft")
-Result = TypeVar("Result")
 
 PROPOSALS_MAX: Final = 16384
 """Maximum number of pending proposals. Further proposals fail with LimitExceeded."""
@@ -194,7 +193,7 @@ class RaftDriver:
         if self._store.is_durable:
             peer.log.snapshot_size = await self._run_blocking(lambda: self._store.snapshot_size(snapshot.index))
 
-    async def _run_blocking(self, call: Callable[[], Result]) -> Result:
+    async def _run_blocking[Result](self, call: Callable[[], Result]) -> Result:
         if not self._store.is_durable:
             return call()
         return await trio.to_thread.run_sync(call, limiter=self._threads)

@@ -82,7 +82,7 @@ def stored_level(folder: Path) -> int | None:
     """Return the format level of a raft directory's log, or None if it is new or `require_own_folder` rejects it."""
     try:
         return msgspec.json.decode((folder / _ORIGIN_FILE).read_bytes(), type=_Origin).format - FORMAT
-    except (OSError, ValueError):
+    except OSError, ValueError:
         return None
 
 

@@ -86,14 +86,14 @@ class RaftTransport:
                     if peer_id != self._node_id:
                         self._link(peer_id, self._nursery).request_connection()
 
-    def _link(self, peer_id: str, nursery: trio.Nursery) -> "_Link":
+    def _link(self, peer_id: str, nursery: trio.Nursery) -> _Link:
         link = self._links.get(peer_id)
         if link is None:
             link = self._links[peer_id] = _Link(peer_id)
             nursery.start_soon(self._run_link, link)
         return link
 
-    async def _run_link(self, link: "_Link") -> None:
+    async def _run_link(self, link: _Link) -> None:
         peer_id, backoff = link.peer_id, Backoff(RECONNECT_S_MIN, RECONNECT_S_MAX, self._rng)
         while True:
             await link.wait()
@@ -120,7 +120,7 @@ class RaftTransport:
             if address is not None and not has_same_security(link.dialled, self._dial(address)):
                 link.outdated.set()
 
-    async def _keep_sending(self, address: Address, link: "_Link") -> None:
+    async def _keep_sending(self, address: Address, link: _Link) -> None:
         """Connect to `address` and send the messages queued in `link` until the connection breaks.
 
         If the required TLS settings change, a new connection is opened. The old one stays in use until the new one is
@@ -150,7 +150,7 @@ class RaftTransport:
                     await close_quietly(link.following)
                     link.following = None
 
-    async def _open(self, address: Address, link: "_Link") -> trio.abc.Stream:
+    async def _open(self, address: Address, link: _Link) -> trio.abc.Stream:
         dialled = self._dial(address)
         stream, plain, _, _ = await open_connection(address, Purpose.RAFT, dialled)
         try:
@@ -164,7 +164,7 @@ class RaftTransport:
             link.outdated.set()
         return stream
 
-    async def _replace(self, address: Address, link: "_Link") -> None:
+    async def _replace(self, address: Address, link: _Link) -> None:
         while link.following is None:
             await link.outdated.wait()
             try:
@@ -179,7 +179,7 @@ async def _notice_end(stream: trio.abc.Stream, scope: trio.CancelScope) -> None:
     try:
         while await stream.receive_some(4096):
             pass
-    except (trio.BrokenResourceError, trio.ClosedResourceError):
+    except trio.BrokenResourceError, trio.ClosedResourceError:
         pass
     scope.cancel()
 

@@ -3,9 +3,7 @@
 import threading
 from collections.abc import Callable
 from pathlib import Path
-from typing import Final, TypeVar
-
-_Result = TypeVar("_Result")
+from typing import Final
 
 _DISK: Final = "it is waiting for the disk, so check the disk of the data directory"
 _CPU: Final = "it is not waiting for the disk, so check the host's load, swapping and CPU limit"
@@ -18,7 +16,7 @@ class WriteWatch:
     def __init__(self) -> None:
         self._thread_id = 0
 
-    def run(self, write: Callable[[], _Result]) -> _Result:
+    def run[Result](self, write: Callable[[], Result]) -> Result:
         """Call `write` in the current thread."""
         self._thread_id = threading.get_native_id()
         try:

@@ -4,7 +4,7 @@ import time
 from collections.abc import Awaitable, Callable
 from copy import copy
 from functools import partial
-from typing import Any, NamedTuple, Self, TypeAlias, TypeVar, cast
+from typing import Any, NamedTuple, Self, cast
 
 import trio
 from msgspec.structs import replace
@@ -87,7 +87,6 @@ from mesh.model.query import (
     ListKv,
     ListKvKeys,
     ListServiceHealth,
-    QueryResultT,
     ReadOptions,
     ReadPeer,
     ReadQuery,
@@ -101,7 +100,7 @@ WRITE_ATTEMPTS_MAX = 16  # a write is authorized again if the entry that it repl
 TOKENS_MAX = 4096  # size of the cache of per-token backends
 
 KNOWN_S = 0.1  # time for which cached permissions skip the token expiry check
-_Known: TypeAlias = tuple[int, float, AclAuthorizer] | None  # (ACL index, valid until, permissions)
+type _Known = tuple[int, float, AclAuthorizer] | None  # (ACL index, valid until, permissions)
 
 _LOCAL_ONLY = (
     ElsewhereCall,
@@ -119,8 +118,6 @@ _LOCAL_ONLY = (
     ReportPairsCall,
     WantImportsCall,
 )
-
-CallT = TypeVar("CallT", bound=Call[Any])
 
 
 class _Handler(NamedTuple):
@@ -193,7 +190,7 @@ class ServerBackend(RpcBackend):
         self.answer(KeyringCall, lambda call: pools.change_keys(call, self))
         self.answer(PlacesCall, pools.places)
 
-    def answer(
+    def answer[CallT: Call[Any]](
         self,
         kind: type[CallT],
         by: Callable[[CallT], Awaitable[object]],
@@ -207,7 +204,7 @@ class ServerBackend(RpcBackend):
         """
         self._handlers[kind] = _Handler(by, has)
 
-    async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
+    async def ask[QueryResultT](self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result."""
         if self._principal is not OWN:
             call = call.said_by(self._principal)
@@ -326,7 +323,9 @@ class ServerBackend(RpcBackend):
         self._writes.check(call.command)
         return await self.ask(call)
 
-    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, blocking if `options.min_index` > 0."""
         until, principal = self._reads.until(options), self._principal
 
@@ -337,7 +336,9 @@ class ServerBackend(RpcBackend):
 
         return await self._leader.hold(attempt, forwarded=False, is_blocking=options.min_index > 0)
 
-    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT] | None:
         """Return a query's result if the local state can serve it now, or None if the caller must await `read`."""
         authorizer = self._cached_authorizer(query)
         result = None if authorizer is None else self._reads.at_once(query, options)
@@ -364,7 +365,7 @@ class ServerBackend(RpcBackend):
         """
         return self._reads.tell_change(query, index, wake)
 
-    async def _read_locally(
+    async def _read_locally[QueryResultT](
         self, query: ReadQuery[QueryResultT], options: ReadOptions, principal: Principal, until: float
     ) -> IndexedResult[QueryResultT]:
         authorizer, acl_index = await self._guard.rights(principal, query), self._guard.acl_index

@@ -17,7 +17,6 @@ from agent.server.raft.leadership import Hold, Leadership
 from agent.system.gate import WAKE_UPS
 from agent.system.net.addresses import join_address, split_address
 from mesh.errors import MeshError, NoLeader, NotLeader, OutcomeUnknown, Unreachable
-from mesh.model.query import QueryResultT
 
 _LOG = logging.getLogger("mesh.agent")
 
@@ -109,7 +108,7 @@ class LeaderCalls:
         address = self.address()
         return "" if address is None else join_address(address)
 
-    async def hold(
+    async def hold[QueryResultT](
         self,
         attempt: Callable[[], Awaitable[QueryResultT]],
         *,
@@ -132,7 +131,9 @@ class LeaderCalls:
                     raise
                 await hold.pause(error)
 
-    async def ask(self, here: Callable[[], Awaitable[QueryResultT]], call: LeaderCall[QueryResultT]) -> QueryResultT:
+    async def ask[QueryResultT](
+        self, here: Callable[[], Awaitable[QueryResultT]], call: LeaderCall[QueryResultT]
+    ) -> QueryResultT:
         """Return the leader's result for `call`: from the function `here` if this server leads, or else by forwarding.
 
         Raises NotLeader if the call was already forwarded once. Raises NoLeader, Unreachable or OutcomeUnknown if

@@ -13,7 +13,7 @@ from agent.server.state.watches import Watches
 from agent.system.backoff import with_jitter
 from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
-from mesh.model.query import IndexedResult, QueryResultT, ReadMeta, ReadOptions, ReadQuery, ReadTransaction
+from mesh.model.query import IndexedResult, ReadMeta, ReadOptions, ReadQuery, ReadTransaction
 from mesh.state import queries
 from mesh.state.scans import SCANS
 from mesh.state.store import Store
@@ -59,7 +59,9 @@ class LocalReads:
             return False
         return options.max_stale_s is None or self._last_contact_s() <= options.max_stale_s
 
-    def at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def at_once[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT] | None:
         """Return the query's result from the local state without waiting.
 
         Return None if the read must be forwarded to the leader, if this server must first confirm its leadership, or
@@ -83,7 +85,7 @@ class LocalReads:
         reading = queries.position(self._store, query)
         return self._watches.tell(reading.watch_keys, wake) if reading.index == index else None
 
-    async def run(
+    async def run[QueryResultT](
         self, query: ReadQuery[QueryResultT], options: ReadOptions, until: float
     ) -> IndexedResult[QueryResultT]:
         """Run a query on the local state, blocking until its index exceeds `options.min_index` or the deadline `until`.
@@ -101,7 +103,9 @@ class LocalReads:
                 return IndexedResult(reading.value, self._meta(reading.index))
             await self._watches.wait(reading.watch_keys, until=until, is_query=True)
 
-    async def _run_shared(self, query: ReadQuery[QueryResultT], index: int) -> queries.Reading[QueryResultT]:
+    async def _run_shared[QueryResultT](
+        self, query: ReadQuery[QueryResultT], index: int
+    ) -> queries.Reading[QueryResultT]:
         """Run a query once for all readers that find it at `index`. They get one object, and so share its encoding.
 
         The result can be from a later state, if the query had to wait for its first slice.

@@ -6,7 +6,6 @@ send all responses in one burst.
 
 from collections import deque
 from collections.abc import Callable, Iterable
-from typing import TypeVar
 
 import trio
 
@@ -19,8 +18,6 @@ from mesh.state.watch import EVERYTHING, WatchKey, WatchRegistry
 
 WAKE_BATCH = 128
 WAKE_INTERVAL_S = 0.01
-
-ResultT = TypeVar("ResultT")
 
 
 class Watches:
@@ -122,7 +119,7 @@ class WatchedState:
         """Read a snapshot, and return a function that replaces the state with it and wakes the watchers."""
         return self._notifying(self._fsm.restore(index, chunks))
 
-    def _notifying(self, change: Callable[[], ResultT]) -> Callable[[], ResultT]:
+    def _notifying[ResultT](self, change: Callable[[], ResultT]) -> Callable[[], ResultT]:
         def changed() -> ResultT:
             result = change()
             self._notify()

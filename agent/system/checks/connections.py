@@ -8,7 +8,7 @@ import socket
 import ssl
 from collections.abc import Awaitable, Callable, Sequence
 from ipaddress import IPv4Address, IPv4Network, IPv6Address, IPv6Network, ip_address
-from typing import NamedTuple, TypeAlias
+from typing import NamedTuple
 
 import trio
 
@@ -16,9 +16,9 @@ from agent.system.net.addresses import Address
 from agent.system.net.external_tls import external_context
 from mesh.model.check import CheckDefinition
 
-IpNetwork: TypeAlias = IPv4Network | IPv6Network
-NewSocket: TypeAlias = Callable[[socket.AddressFamily], Awaitable[socket.socket]]  # raises OSError
-NewContext: TypeAlias = Callable[[], ssl.SSLContext]  # returns a client context that trusts the host's CAs
+type IpNetwork = IPv4Network | IPv6Network
+type NewSocket = Callable[[socket.AddressFamily], Awaitable[socket.socket]]  # raises OSError
+type NewContext = Callable[[], ssl.SSLContext]  # returns a client context that trusts the host's CAs
 
 
 class Guard(NamedTuple):
@@ -45,13 +45,13 @@ class Connector:
         self._guard: Guard | None = None
         self._new_socket: NewSocket | None = None
 
-    def inside(self, new_socket: NewSocket) -> "Connector":
+    def inside(self, new_socket: NewSocket) -> Connector:
         """Return a copy of this connector that connects in another network namespace, with these TCP sockets."""
         connector = copy.copy(self)
         connector._new_socket = new_socket
         return connector
 
-    def guarded(self, guard: Guard) -> "Connector":
+    def guarded(self, guard: Guard) -> Connector:
         """Return a copy of this connector that connects only to the addresses that `guard` allows."""
         connector = copy.copy(self)
         connector._guard = guard

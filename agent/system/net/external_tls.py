@@ -1,6 +1,6 @@
 """The TLS context of every client of a server whose certificate is not from the mesh's CA.
 
-From Python 3.13 on, `ssl.create_default_context` enforces all of RFC 5280. It then rejects a CA without a key usage,
+`ssl.create_default_context` enforces all of RFC 5280. It therefore rejects a CA without a key usage,
 such as one from a plain `openssl req -x509`, although curl, Go and Envoy accept it.
 """
 

@@ -1,8 +1,7 @@
 """Which groups a TLS client offers for the key exchange, and the quickest that every peer must have.
 
 Some hosts' `openssl.cnf` puts P-384 or P-521 first, which triples the cost of a handshake. P-256 costs as little as
-X25519, every TLS 1.3 implementation has it (RFC 8446 section 9.1), and FIPS 140 approves of it. Before Python 3.15 a
-context takes one group only, or the host's list as it is.
+X25519, every TLS 1.3 implementation has it (RFC 8446 section 9.1), and FIPS 140 approves of it.
 """
 
 import functools

@@ -91,7 +91,7 @@ def can_rewrite() -> bool:
             return True
     try:
         return _can_rewrite_in_user_namespace()
-    except (_NotPermitted, RulesRejected):
+    except _NotPermitted, RulesRejected:
         return True  # no rules can be loaded, and that error names the cause
 
 

@@ -10,7 +10,7 @@ import errno
 import os
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
-from typing import Final, TypeVar
+from typing import Final
 
 AGENT_SPARES: Final = 48
 WORKER_SPARES: Final = 2  # for loading a certificate
@@ -18,7 +18,6 @@ WORKER_SPARES: Final = 2  # for loading a certificate
 KEPT_BY_API: Final = 8
 KEPT_BY_RPC: Final = 16
 
-_Result = TypeVar("_Result")
 
 # Descriptors belong to the process, and so do these. Threads use them too, by single list operations.
 _spares: list[int] = []
@@ -59,7 +58,7 @@ def is_out_of_descriptors(error: BaseException) -> bool:
     return isinstance(error, OSError) and error.errno in (errno.EMFILE, errno.ENFILE)
 
 
-def with_spares(call: Callable[[], _Result], *, kept: int = 0) -> _Result:
+def with_spares[Result](call: Callable[[], Result], *, kept: int = 0) -> Result:
     """Return `call()`. While it fails for lack of descriptors, close one more spare and repeat it.
 
     The last `kept` spares are not used. Raises the call's OSError if the others do not suffice.

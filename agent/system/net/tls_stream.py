@@ -8,13 +8,12 @@ import os
 import ssl
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
-from typing import NamedTuple, Protocol, cast
+from typing import NamedTuple
 
 import trio
 
 _READ_BYTES = 64 * 1024
 _RECORD_BYTES = 16 * 1024
-_DER = 2  # _ssl.ENCODING_DER
 
 
 class PeerCertificate(NamedTuple):
@@ -22,14 +21,6 @@ class PeerCertificate(NamedTuple):
 
     leaf: bytes
     root: bytes
-
-
-class _Certificate(Protocol):
-    def public_bytes(self, encoding: int) -> bytes: ...
-
-
-class _InnerSslObject(Protocol):
-    def get_verified_chain(self) -> list[_Certificate] | None: ...
 
 
 class TlsStream(trio.abc.Stream):
@@ -80,10 +71,8 @@ class TlsStream(trio.abc.Stream):
 
     def client_certificate(self) -> PeerCertificate | None:
         """Return the client's verified certificate, or None if it presented none or none was requested."""
-        # Python 3.13 has this as a public method of SSLObject.
-        inner = cast(_InnerSslObject, self._tls._sslobj)  # type: ignore[attr-defined]
-        chain = inner.get_verified_chain()
-        return PeerCertificate(chain[0].public_bytes(_DER), chain[-1].public_bytes(_DER)) if chain else None
+        chain = self._tls.get_verified_chain()
+        return PeerCertificate(chain[0], chain[-1]) if chain else None
 
     async def _flush(self) -> None:
         if self._outgoing.pending:

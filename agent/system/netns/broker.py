@@ -10,7 +10,6 @@ import socket
 from collections.abc import Awaitable, Callable, KeysView
 from functools import partial
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -47,8 +46,6 @@ CONNECTIONS_MAX = 512  # the agent, its workers, and the workers that still drai
 HANDOVER_TIMEOUT_S = 5.0
 EXPIRY_INTERVAL_S = 1.0
 ACCEPT_PAUSE_S = 0.1
-
-T = TypeVar("T")
 
 
 class Broker:
@@ -90,7 +87,7 @@ class Broker:
             for peer in self._peers:
                 peer.send(Removed(name, namespace.inode))
 
-    async def run_inside(self, name: str, function: Callable[[], T]) -> T:
+    async def run_inside[T](self, name: str, function: Callable[[], T]) -> T:
         """Call a blocking function in a thread that is inside a namespace. Its child processes start there too.
 
         The function must have its own deadline. Raises NotFound if there is no such namespace.
@@ -252,7 +249,7 @@ class Broker:
     async def _join(self, path: Path, nursery: trio.Nursery) -> None:
         try:
             link = Link(protocol.connect(str(path)))
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             await trio.Path(path).unlink(missing_ok=True)  # that broker was killed
             return
         except OSError as error:

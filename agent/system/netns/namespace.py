@@ -6,27 +6,19 @@ import fcntl
 import os
 import socket
 from collections.abc import Callable, Iterator
-from typing import TypeVar
 
 import trio
 
 from agent.system.netns.protocol import close_all
-from agent.system.syscalls import call_libc
 from mesh.redirection import SOCKET_MARK
 
-T = TypeVar("T")
-
-_CLONE_NEWNET = 0x40000000
 _SIOCGSKNS = 0x894C  # linux/sockios.h: open the namespace of a socket
 
 
 def _enter(descriptor: int) -> None:
     if descriptor < 0:  # another task has closed it; `os.setns` would raise ValueError
         raise OSError(errno.EBADF, "the network namespace is closed")
-    if hasattr(os, "setns"):  # since Python 3.12
-        os.setns(descriptor, _CLONE_NEWNET)
-    else:
-        call_libc("setns", descriptor, _CLONE_NEWNET)
+    os.setns(descriptor, os.CLONE_NEWNET)
 
 
 @contextlib.contextmanager
@@ -48,11 +40,11 @@ def enter_namespace(descriptor: int) -> Iterator[None]:
 def new_namespace() -> Iterator[None]:
     """Move the calling thread into an empty network namespace, which ends with the block. Raises OSError."""
     with open("/proc/thread-self/ns/net", "rb") as own, enter_namespace(own.fileno()):
-        call_libc("unshare", _CLONE_NEWNET)
+        os.unshare(os.CLONE_NEWNET)
         yield
 
 
-async def call_inside(descriptor: int, function: Callable[[], T], limiter: trio.CapacityLimiter | None = None) -> T:
+async def call_inside[T](descriptor: int, function: Callable[[], T], limiter: trio.CapacityLimiter | None = None) -> T:
     """Call a blocking function in a thread that is inside a namespace. The caller may close `descriptor` meanwhile."""
     copy = os.dup(descriptor)
 

@@ -7,7 +7,7 @@ import socket
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, suppress
 from functools import cached_property
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -26,8 +26,6 @@ from agent.system.net.routes import (
 from agent.system.netns.namespace import call_inside, enter_namespace
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.redirection import SOCKET_MARK
-
-T = TypeVar("T")
 
 _THREADS_MAX: Final = 4  # each may run one `nft`, which takes several MiB
 _LIMITER = trio.CapacityLimiter(_THREADS_MAX)
@@ -117,7 +115,7 @@ class Network:
     def set_keys(self, table: str, name: str) -> list[bytes]:
         """Return the keys in a set of an `inet` table, or none if the set is missing."""
         names = (text.encode().ljust(len(text) // 4 * 4 + 4, b"\0") for text in (table, name))
-        request, keys = _INET + b"".join(map(attribute, (1, 2), names)), []
+        request, keys = _INET + b"".join(map(attribute, (1, 2), names, strict=False)), []
         with suppress(FileNotFoundError), enter_namespace(self.descriptor):
             for message in query(NETFILTER, _GET_ELEMENTS, request, limit=1):
                 elements = attribute_list(attributes(message[4:]).get(_ELEMENTS, b""))
@@ -185,7 +183,7 @@ class Network:
         listing = re.sub(r"(?<=type cgroupsv2)\n\t\telements = \{[^}]*\}", "", list_table(self._table))
         return re.sub(r"\n\t\telements = \{[^},]* expires [^}]*\}|\t# count \d+", "", listing)
 
-    async def _call(self, function: Callable[[], T]) -> T:
+    async def _call[T](self, function: Callable[[], T]) -> T:
         return await call_inside(self.descriptor, function, _LIMITER)
 
 

@@ -63,7 +63,7 @@ class RequestSocket:
         """Return whether any process listens at the path."""
         try:
             protocol.connect(str(self._path)).close()
-        except (ConnectionRefusedError, FileNotFoundError):
+        except ConnectionRefusedError, FileNotFoundError:
             return False
         except BlockingIOError:
             pass  # its backlog is full

@@ -36,7 +36,7 @@ def send_grants(control: Path, grants: Iterable[str]) -> None:
         sock.sendto(pack(*grants), str(grants_socket(control)))
 
 
-def start_helper(controls: Sequence[Path], grants: Iterable[str]) -> "subprocess.Popen[bytes]":
+def start_helper(controls: Sequence[Path], grants: Iterable[str]) -> subprocess.Popen[bytes]:
     """Start the helper of this process and of those that it forks, and send all their lookups to it."""
     with contextlib.ExitStack() as stack:
         own, theirs = socket.socketpair(socket.AF_UNIX, socket.SOCK_SEQPACKET)
@@ -111,7 +111,7 @@ def _call(timeout_s: float, *fields: object) -> tuple[list[str], list[int]]:
             with theirs:
                 socket.send_fds(_channel[0], [pack(*fields)], [theirs.fileno()])
             packet, descriptors, _, _ = socket.recv_fds(own, PACKET_BYTES_MAX, 1)
-        except (TimeoutError, ConnectionError):
+        except TimeoutError, ConnectionError:
             packet = b""
     if not packet:
         raise OSError(errno.EIO, "the worker's helper process did not respond")

@@ -113,7 +113,7 @@ class _Helper:
             return pack(0), perform(operation, path)
         except OSError as error:
             return pack(error.errno or errno.EINVAL, error.strerror or error), []
-        except (ValueError, TypeError, OverflowError):
+        except ValueError, TypeError, OverflowError:
             return pack(errno.EINVAL, "the request is invalid"), []
 
 

@@ -89,7 +89,7 @@ class Denials:
         config = self._config
         try:
             PolicySet(policies, service=config.service, http=self._http, audit=False)
-        except (ConfigError, UnicodeError):
+        except ConfigError, UnicodeError:
             yield Denial("invalid policy", condition=True)
             return
         name = f"{WILDCARD}=>{config.service}"
@@ -136,6 +136,6 @@ def _is_valid(permission: Permission) -> bool:
     """Return whether the permission's expressions compile. Envoy would reject the update and keep its former rules."""
     try:
         RequestMatch(permission)
-    except (ConfigError, UnicodeError):
+    except ConfigError, UnicodeError:
         return False
     return True

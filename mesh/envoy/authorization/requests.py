@@ -101,7 +101,7 @@ class RequestConditions:
         self._tests_balancer = tests_balancer
         self._other_path: PathTest | None = None
 
-    def with_path(self, test: PathTest) -> "RequestConditions":
+    def with_path(self, test: PathTest) -> RequestConditions:
         """Return the conditions on the same request with another path."""
         other = copy.copy(self)
         other._other_path = test

@@ -4,13 +4,12 @@ Each part of a body is flushed, so compression delays no byte. This module is no
 libraries, and compiled classes cannot be in a WeakSet.
 """
 
-import importlib
 import struct
-import sys
 import zlib
 from collections.abc import Sequence
 from typing import Final
 from weakref import WeakSet
+lazy from compression import zstd
 
 from mesh.proxy.interfaces import Clock
 
@@ -18,7 +17,6 @@ TURN_BYTES_MAX: Final = 512 * 1024  # for each turn of the event loop: a few mil
 ZSTD_STREAMS_MAX: Final = 32  # each has about 0.7 MiB of state
 _PART_BYTES_MIN: Final = 4096  # the cost of setting up and flushing, for a part that is smaller
 _LEVEL: Final = 1  # as in nginx; higher levels cost several times as much for a tenth less
-_ZSTD_MODULE: Final = "compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd"
 _ZSTD_WINDOW_LOG: Final = 17
 _GZIP_HEADER: Final = b"\x1f\x8b\x08\x00\x00\x00\x00\x00\x00\xff"  # RFC 1952 2.3: no name, time or system
 
@@ -32,7 +30,7 @@ class Encoders:
         self._spent_bytes = 0
         self._zstd_streams: WeakSet[Encoder] = WeakSet()  # an aborted response frees its place too
 
-    def start(self, encodings: Sequence[bytes]) -> "Encoder | None":
+    def start(self, encodings: Sequence[bytes]) -> Encoder | None:
         """Return an encoder for the first of these encodings that is within the limits, or None."""
         for name in encodings if self.spend(0) else ():
             if name == _Gzip.name:
@@ -79,7 +77,6 @@ class _Zstd:
     name = b"zstd"
 
     def __init__(self, encoders: Encoders) -> None:
-        zstd = importlib.import_module(_ZSTD_MODULE)  # only the workers that use it load it
         parameter = zstd.CompressionParameter
         self._encoders = encoders
         self._stream = zstd.ZstdCompressor(

@@ -10,7 +10,7 @@ HTML: Final = "text/html; charset=utf-8"
 # The details of responses whose body an operator or an authorization provider has chosen.
 KEPT_DETAILS: Final = ("direct_response", "ext_authz_denied")
 
-_PHRASES: Final = {one.value: one.phrase for one in HTTPStatus} | {413: "Content Too Large"}  # as of Python 3.13
+_PHRASES: Final = {one.value: one.phrase for one in HTTPStatus}
 
 
 class ErrorPages(msgspec.Struct, frozen=True):

@@ -99,7 +99,7 @@ class PolicyMatcher:
         try:
             if policies:  # they never name callers
                 self._policies = PolicySet(policies, service="", http=True, audit=False).for_caller(ServiceRef(""))
-        except (ConfigError, UnicodeError):
+        except ConfigError, UnicodeError:
             self._policies = None  # every request is checked
 
     def matches(self, call: Call) -> bool:

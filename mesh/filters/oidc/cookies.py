@@ -62,7 +62,7 @@ class Cipher:
         """Return the value that `wrap` was given, or b"" if the argument is invalid."""
         try:
             return self._aead.decrypt(wrapped[:_NONCE_BYTES], wrapped[_NONCE_BYTES:], b"wrapped " + context)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return b""
 
     def encrypt(self, data: bytes, context: bytes, appendix: bytes = b"") -> bytes:
@@ -78,7 +78,7 @@ class Cipher:
         try:
             raw = base64.b64decode(value + b"=" * (-len(value) % 4), b"-_", validate=True)
             plain = self._aead.decrypt(raw[:_NONCE_BYTES], raw[_NONCE_BYTES:], context)
-        except (InvalidTag, ValueError):
+        except InvalidTag, ValueError:
             return None
         stream = zlib.decompressobj()
         data = stream.decompress(plain)

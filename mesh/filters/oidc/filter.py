@@ -270,7 +270,7 @@ class OidcFilter(HttpFilter):
         """Return the headers that set a session. Its cookies outlast it, because a logout needs the ID token."""
         return jar.set_session(session.cookie, self._cookie_s)
 
-    def log_out(self, call: Call, providers: "list[OidcFilter]") -> bool:
+    def log_out(self, call: Call, providers: list[OidcFilter]) -> bool:
         """End the sessions of these providers, and redirect to the logout of one, preferably one with a session."""
         headers: Headers = ()
         url = ""

@@ -73,7 +73,7 @@ class ApiGateway:
             except ConfigError as error:
                 self.problems.append(false_condition("Accepted", "InvalidListener", str(error), listener.name))
 
-    def is_like(self, other: "ApiGateway") -> bool:
+    def is_like(self, other: ApiGateway) -> bool:
         """Return whether the same routes bind to both in the same way."""
         own = self.source, self.sections, self.problems, self.default_limits.json, self.ext_authz
         return own == (other.source, other.sections, other.problems, other.default_limits.json, other.ext_authz)

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from fractions import Fraction
 from itertools import product
 from math import lcm, prod
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
@@ -22,8 +22,6 @@ from mesh.model.matching import compile_path, compile_string
 from mesh.proxy.rewrite import compile_prefix_rewrite
 from mesh.traffic.policy import RetryPolicy, Timeouts
 from mesh.traffic.route import DirectResponse, Forward, Rule, WeightedTarget
-
-ValueT = TypeVar("ValueT")
 
 COMBINATIONS_MAX: Final = 1024  # of the chains' rules, for one match with several services
 _WEIGHTS_MAX: Final = 1_000_000  # the sum of a rule's weights, if exact ones would be larger
@@ -182,7 +180,7 @@ def _specificity(path: PathMatch) -> tuple[bool, bool, bool, int, bool, str]:
     return not is_known, path.kind != "regex", path.kind != "exact", -len(path.value), path.ignore_case, path.value
 
 
-def _single_value(what: str, values: Iterable[ValueT | None]) -> ValueT | None:
+def _single_value[ValueT](what: str, values: Iterable[ValueT | None]) -> ValueT | None:
     """Return the one value that is set. Raise ConfigError if several are."""
     found = [*dict.fromkeys(value for value in values if value is not None)]
     if len(found) > 1:

@@ -53,7 +53,7 @@ class References(NamedTuple):
             f"no ReferenceGrant in {target.namespace} allows {kinds} in {referrer.namespace} to refer to {target}",
         )
 
-    def admits(self, allowed: "AllowedNamespaces", namespace: str) -> bool:
+    def admits(self, allowed: AllowedNamespaces, namespace: str) -> bool:
         """Return whether the resources of a namespace may attach."""
         if allowed.requirements is None:
             return False

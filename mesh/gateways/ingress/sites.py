@@ -98,7 +98,7 @@ class Location(NamedTuple):
 
     ingress: Ingress
     path: Path
-    canary: "Location | None" = None
+    canary: Location | None = None
 
     @property
     def namespace(self) -> str:

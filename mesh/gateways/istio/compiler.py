@@ -143,7 +143,7 @@ def _build_listener(
         former is not None
         and (former.server, former.listener.tls) == (server, tls)
         and len(former.attachments) <= len(attachments)
-        and all(map(operator.is_, attachments, former.attachments))
+        and all(map(operator.is_, attachments, former.attachments, strict=False))
     ):
         added = attachments[len(former.attachments) :]
         return _Built(server, attachments, _with_attachments(former.listener, added) if added else former.listener)

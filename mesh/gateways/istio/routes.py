@@ -67,7 +67,7 @@ class BoundRoute:
     def attach(self, gateways: Mapping[str, Servers]) -> None:
         """Attach the rules to the Gateways, by `namespace/name`. The result stays the same if its Gateways do."""
         parents = [gateways.get(name) for name in self._gateways]
-        if self._parents is not None and all(map(operator.is_, parents, self._parents)):
+        if self._parents is not None and all(map(operator.is_, parents, self._parents, strict=False)):
             return
         self._parents = parents
         try:

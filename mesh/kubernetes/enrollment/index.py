@@ -2,7 +2,7 @@
 
 from collections import Counter
 from collections.abc import Callable, Hashable, Iterable, Iterator
-from typing import Generic, NamedTuple, TypeVar
+from typing import NamedTuple
 
 from msgspec.structs import replace
 
@@ -20,9 +20,6 @@ from mesh.kubernetes.service_routing import node_locality, pod_locality
 from mesh.model.internal_errors import Isolation, no_isolation
 from mesh.names import short_name
 
-GroupT = TypeVar("GroupT", bound=Hashable)
-ItemT = TypeVar("ItemT", bound=Hashable)
-
 
 class Change(NamedTuple):
     """The placements of one pod name before and after a change. They are of two pods if one replaced the other."""
@@ -31,7 +28,7 @@ class Change(NamedTuple):
     after: Placement | None
 
 
-class _Groups(Generic[GroupT, ItemT]):
+class _Groups[GroupT: Hashable, ItemT: Hashable]:
     """Sets of items by group, without empty sets."""
 
     def __init__(self) -> None:

@@ -59,6 +59,6 @@ def _callers(service: Service, ingresses: list[tuple[Key, object]]) -> Iterator[
     yield from ((f"the proxy of the Ingress {key.name}", port) for key, port in ingresses)
     try:
         groups = msgspec.json.decode(service.metadata.annotations.get(_NEG, "{}"), type=_EndpointGroups)
-    except (msgspec.DecodeError, RecursionError):
+    except msgspec.DecodeError, RecursionError:
         return  # GKE creates no group either
     yield from ((f"the load balancer of {_NEG}", port) for port in groups.exposed_ports)

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 from mesh.errors import ConfigError
 from mesh.kubernetes.controller_config import ControllerConfig
@@ -20,8 +20,6 @@ from mesh.kubernetes.settings import (
     PodSettings,
     SidecarResources,
 )
-
-T = TypeVar("T")
 
 PROBLEMS_MAX: Final = 20  # each becomes an event
 
@@ -65,7 +63,7 @@ class _Reader:
         self.problems = problems
         self._namespace = namespace
 
-    def one(self, setting: str, parse: Callable[[str], T], *, absent: T, invalid: T) -> T:
+    def one[T](self, setting: str, parse: Callable[[str], T], *, absent: T, invalid: T) -> T:
         """Return the value of a setting, or the value that stands in for an absent or an invalid one."""
         key, text = self._find(setting)
         if key == keys.ISTIO_INTERCEPTION:
@@ -75,13 +73,13 @@ class _Reader:
                 return invalid
         return next(iter(self.parsed(key, text.strip(), parse)), invalid) if key else absent
 
-    def each(self, setting: str, parse: Callable[[str], T]) -> tuple[T, ...]:
+    def each[T](self, setting: str, parse: Callable[[str], T]) -> tuple[T, ...]:
         """Return the valid items of a setting that is a list, without duplicates."""
         key, text = self._find(setting)
         listed = [item for found in self.parsed(key, text, values.items) for item in found]
         return tuple(dict.fromkeys(value for item in listed for value in self.parsed(key, item, parse)))
 
-    def parsed(self, key: str, text: str, parse: Callable[[str], T]) -> tuple[T, ...]:
+    def parsed[T](self, key: str, text: str, parse: Callable[[str], T]) -> tuple[T, ...]:
         """Return the parsed value as the only item, or report it and return no item."""
         try:
             return (parse(text),)

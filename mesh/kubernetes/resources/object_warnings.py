@@ -89,6 +89,6 @@ def _is_starting(condition: Json, now: str) -> bool:
         return False
     try:
         age = datetime.fromisoformat(now) - datetime.fromisoformat(condition["lastTransitionTime"])
-    except (KeyError, TypeError, ValueError):
+    except KeyError, TypeError, ValueError:
         return False
     return condition.get("reason") != "Invalid" and age.total_seconds() < PENDING_S

@@ -68,7 +68,7 @@ def unlisted_ports(spec: Json, namespace: str, cluster: Cluster) -> Iterator[str
     services = [cluster.services[key] for key in keys if key in cluster.services]
     if not hosts or len(services) < len(hosts) or MESH not in (spec.get("gateways") or (MESH,)):
         return
-    if any(map(frontend_problem, keys, services)):  # without a cluster IP, other ports can be reached
+    if any(map(frontend_problem, keys, services, strict=False)):  # without a cluster IP, other ports can be reached
         return
     listed = {port.port for service in services for port in service.spec.ports}
     for match in objects_at(spec, "http.match"):

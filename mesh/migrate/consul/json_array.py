@@ -24,7 +24,7 @@ def array_objects(blocks: Iterable[str]) -> Iterator[Body]:
         while start := separator.match(text, position):
             try:
                 value, position = _DECODER.raw_decode(text, start.end())
-            except (ValueError, RecursionError):
+            except ValueError, RecursionError:
                 break  # the object continues in the next block
             separator = _NEXT
             yield value

@@ -70,7 +70,7 @@ class Tally:
                 rows.append([LABELS[kind], *(str(counts[outcome]) for outcome in OUTCOMES)])
         widths = [max(map(len, column)) for column in zip(*rows, strict=True)]
         for label, *cells in rows:
-            yield "  ".join((label.ljust(widths[0]), *map(str.rjust, cells, widths[1:])))
+            yield "  ".join((label.ljust(widths[0]), *map(str.rjust, cells, widths[1:], strict=False)))
 
     def details(self, names: Mapping[Outcome, str] | None = None) -> Iterator[str]:
         """Yield a line for each group, the worst last. With `names`, only for these outcomes and with these words."""

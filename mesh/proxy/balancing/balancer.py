@@ -9,10 +9,9 @@ import random
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
 from functools import lru_cache
-from typing import Generic
 
 from mesh.errors import ConfigError
-from mesh.proxy.balancing.candidate import E, is_withdrawn
+from mesh.proxy.balancing.candidate import Candidate, is_withdrawn
 from mesh.proxy.balancing.choices import Draw, LeastLoaded, LessLoaded, LowerLatency, TurnOrLessLoaded, UnlessFailing
 from mesh.proxy.balancing.levels import divide, into_levels, locality_groups, locality_shares
 from mesh.proxy.balancing.load import Load
@@ -21,7 +20,7 @@ from mesh.proxy.balancing.slow_start import ramps_until, with_slow_start
 from mesh.proxy.balancing.tables import Hashed, LazyTable
 from mesh.traffic.policy import LoadBalancing
 
-Pick = Callable[[float, int | None], E | None]
+type Pick[E] = Callable[[float, int | None], E | None]
 
 RESELECTIONS = 3  # picks that may hit an endpoint already tried, before the untried ones are searched
 MAGLEV_SIZE_MAX = 5000011  # Envoy's limit
@@ -29,17 +28,17 @@ MAGLEV_SIZE_MAX = 5000011  # Envoy's limit
 _HASHING = ("ring_hash", "maglev")
 
 
-def make_balancer(
+def make_balancer[E: Candidate](
     endpoints: Sequence[E],
     policy: LoadBalancing,
     rng: random.Random,
     *,
     now: float,
     locality: str = "",
-    former: "Balancer[E] | None" = None,
+    former: Balancer[E] | None = None,
     load_of: Callable[[E], Load] | None = None,
     keeps_share: Callable[[E], bool] | None = None,
-) -> "Balancer[E]":
+) -> Balancer[E]:
     """Create a balancer for a fixed set of endpoints.
 
     `locality` is the sidecar's own, and `former` is the balancer that this one replaces. With `load_of`, least request
@@ -84,7 +83,7 @@ def _pick_none(_now: float, _request_hash: int | None) -> None:
     """Pick no endpoint. Used when none is usable and the balancer is not in panic mode."""
 
 
-class Balancer(Generic[E]):
+class Balancer[E: Candidate]:
     """A load balancer for a fixed set of endpoints.
 
     A new set gets a new balancer, so a pick never sees a partial update. `usable` is read at construction and in
@@ -104,7 +103,7 @@ class Balancer(Generic[E]):
         *,
         now: float,
         locality: str,
-        former: "Balancer[E] | None",
+        former: Balancer[E] | None,
         load_of: Callable[[E], Load] | None = None,
         keeps_share: Callable[[E], bool] | None = None,
     ) -> None:

@@ -1,6 +1,6 @@
 """The interface that a load balancer requires of an endpoint."""
 
-from typing import Final, Protocol, TypeVar
+from typing import Final, Protocol
 
 from mesh.proxy.balancing.ewma import PeakEwma
 
@@ -31,9 +31,6 @@ class Candidate(Protocol):
     def joined_at(self) -> float: ...
     @property
     def ewma(self) -> PeakEwma | None: ...
-
-
-E = TypeVar("E", bound=Candidate)
 
 
 def is_withdrawn(endpoint: Candidate) -> bool:

@@ -4,16 +4,16 @@ import itertools
 import random
 from bisect import bisect_right
 from collections.abc import Callable, Sequence
-from typing import Final, Generic
+from typing import Final
 
-from mesh.proxy.balancing.candidate import E
+from mesh.proxy.balancing.candidate import Candidate
 from mesh.proxy.balancing.load import STREAK, Load
 
 RIVALS_MAX: Final = 4  # the endpoints that one pick compares with the one in turn
 SLOW_TIES_WON: Final = 0.25  # by an endpoint that has become slow, so that it can warm up and show its recovery
 
 
-class Draw(Generic[E]):
+class Draw[E: Candidate]:
     """Random selection in proportion to weight."""
 
     __slots__ = ("_cumulative", "_draw", "_endpoints")
@@ -28,7 +28,7 @@ class Draw(Generic[E]):
         return self._endpoints[bisect_right(self._cumulative, self._draw() * self._cumulative[-1])]
 
 
-class LessLoaded(Generic[E]):
+class LessLoaded[E: Candidate]:
     """Power of two choices by active requests, the policy of most targets.
 
     The two candidates are always different. Envoy samples with replacement, which gives the busier of two endpoints a
@@ -66,7 +66,7 @@ def _best(loads: list[Load], at: int, draw: float, now: float, *, on_tie: bool) 
     return best
 
 
-class UnlessFailing(Generic[E]):
+class UnlessFailing[E: Candidate]:
     """Another picker's choice, unless that endpoint keeps failing or has stopped responding.
 
     Single errors and a single long poll change no weight.
@@ -96,7 +96,7 @@ class UnlessFailing(Generic[E]):
         return chosen
 
 
-class TurnOrLessLoaded(Generic[E]):
+class TurnOrLessLoaded[E: Candidate]:
     """Least request among the next endpoint in turn and a few others. Without load, it is round robin."""
 
     __slots__ = ("_count", "_draw", "_endpoints", "_loads", "_next")
@@ -119,7 +119,7 @@ class TurnOrLessLoaded(Generic[E]):
         return self._endpoints[at]
 
 
-class LeastLoaded(Generic[E]):
+class LeastLoaded[E: Candidate]:
     """Least request among `choice_count` random endpoints, or among all if there are no more than that."""
 
     __slots__ = ("_choice_count", "_draw", "_endpoints")
@@ -143,7 +143,7 @@ class LeastLoaded(Generic[E]):
         return best
 
 
-class LowerLatency(Generic[E]):
+class LowerLatency[E: Candidate]:
     """Power of two choices by the cost rtt * (in flight + 1) / weight. The two candidates are always different."""
 
     __slots__ = ("_count", "_draw", "_endpoints", "_initial_s")

@@ -3,7 +3,7 @@
 from collections.abc import Sequence
 from typing import NamedTuple
 
-from mesh.proxy.balancing.candidate import Candidate, E
+from mesh.proxy.balancing.candidate import Candidate
 from mesh.traffic.policy import LoadBalancing
 
 
@@ -49,10 +49,12 @@ def divide(
         for each in healths:
             loads.append(min(100 - sum(loads), each * 100 // together))
         loads[next(at for at, each in enumerate(healths) if each)] += 100 - sum(loads)
-    return tuple(map(Share, loads, panics))
+    return tuple(map(Share, loads, panics, strict=False))
 
 
-def into_levels(endpoints: Sequence[E], policy: LoadBalancing, locality: str) -> tuple[tuple[E, ...], ...]:
+def into_levels[E: Candidate](
+    endpoints: Sequence[E], policy: LoadBalancing, locality: str
+) -> tuple[tuple[E, ...], ...]:
     """Group endpoints by priority. The locality policy `prefer` splits each group by distance from `locality`."""
     prefers_local = policy.locality == "prefer" and locality != ""
     levels: dict[tuple[int, int], list[E]] = {}
@@ -82,7 +84,9 @@ def locality_weight(locality: str, weights: Sequence[tuple[str, int]]) -> int:
     return best[1]
 
 
-def locality_groups(level: Sequence[E], hosts: Sequence[E], policy: LoadBalancing) -> list[tuple[float, tuple[E, ...]]]:
+def locality_groups[E: Candidate](
+    level: Sequence[E], hosts: Sequence[E], policy: LoadBalancing
+) -> list[tuple[float, tuple[E, ...]]]:
     """Return (weight, endpoints) for each locality in `hosts`, the usable endpoints of a level.
 
     An unhealthy locality loses weight as a priority level does. The result is empty if no locality has a weight.

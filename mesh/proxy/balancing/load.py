@@ -110,7 +110,7 @@ class Load:
         """Return whether the endpoint does anything but succeed at its usual pace."""
         return self.misses >= STREAK or abs(self.pace) >= STREAK or self.waited_s(now) > late_s(self.usual_s)
 
-    def gives_way(self, rival: "Load", now: float, *, on_tie: bool) -> bool:
+    def gives_way(self, rival: Load, now: float, *, on_tie: bool) -> bool:
         """Return whether a call that is due to this endpoint goes to `rival` instead."""
         excess = len(self.waiting) - len(rival.waiting)
         if self.yields:

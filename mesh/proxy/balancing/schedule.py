@@ -3,13 +3,12 @@
 import random
 from collections.abc import Sequence
 from heapq import heapify, heapreplace
-from typing import Generic
 
-from mesh.proxy.balancing.candidate import Candidate, E
+from mesh.proxy.balancing.candidate import Candidate
 from mesh.proxy.balancing.slow_start import Weigh
 
 
-class Turns(Generic[E]):
+class Turns[E: Candidate]:
     """Round robin with equal weights. It starts at a random position so that workers do not move in lockstep."""
 
     __slots__ = ("_endpoints", "_next")
@@ -27,7 +26,7 @@ class Turns(Generic[E]):
         return endpoint
 
 
-class Schedule(Generic[E]):
+class Schedule[E: Candidate]:
     """An earliest-deadline-first schedule. After a pick, the endpoint's deadline advances by 1 / its current weight.
 
     The initial deadlines are random, as if the schedule had been running for a while.

@@ -15,9 +15,8 @@ from collections.abc import Collection, Generator, Sequence
 from functools import lru_cache
 from itertools import chain
 from math import ceil
-from typing import Generic
 
-from mesh.proxy.balancing.candidate import E
+from mesh.proxy.balancing.candidate import Candidate
 from mesh.proxy.hashing import xxh64
 from mesh.traffic.policy import LoadBalancing
 
@@ -38,7 +37,7 @@ class Table:
 
     __slots__ = ("_hashes", "owners")
 
-    def __init__(self, owners: "array[int]", hashes: "array[int] | None" = None) -> None:
+    def __init__(self, owners: array[int], hashes: array[int] | None = None) -> None:
         self.owners = owners
         self._hashes = hashes
 
@@ -147,7 +146,7 @@ def maglev(hosts: Hosts, size: int) -> Generator[None, None, Table]:
             nexts[index] = slot
 
 
-class LazyTable(Generic[E]):
+class LazyTable[E: Candidate]:
     """The table of one priority level. It is built from the first request on, so an unused table costs nothing.
 
     `former` is the level's previous table, which is used until this one is complete.
@@ -160,7 +159,7 @@ class LazyTable(Generic[E]):
         endpoints: Sequence[E],
         policy: LoadBalancing,
         shares: Sequence[float],
-        former: "LazyTable[E] | None" = None,
+        former: LazyTable[E] | None = None,
     ) -> None:
         self.endpoints = endpoints  # once the table exists, in the order that its owners index
         self.table: Table | None = None
@@ -199,7 +198,7 @@ class LazyTable(Generic[E]):
         return self._construction
 
 
-class Hashed(Generic[E]):
+class Hashed[E: Candidate]:
     """A picker that selects among the `allowed` endpoints by request hash, or randomly if there is no hash."""
 
     __slots__ = ("_allowed", "_bits", "_endpoints", "_lazy", "_table")

@@ -56,7 +56,7 @@ class SeriesKey(msgspec.Struct, frozen=True, kw_only=True):
     grpc_status: str = ""
     flags: str = ""
 
-    def overflowed(self) -> "SeriesKey":
+    def overflowed(self) -> SeriesKey:
         """Return the key that replaces this one at a limit. The reporter's totals and error rates stay correct."""
         edge = self.edge
         edge = replace(edge, peer=Party(workload=OTHER), service=edge.service if edge.is_inbound else (OTHER,) * 3)

@@ -6,7 +6,7 @@ the routes of its Ingress respond with 503. Annotations of other controllers cou
 
 import re
 from collections.abc import Callable, Mapping
-from typing import Final, Literal, NamedTuple, TypeVar
+from typing import Final, Literal, NamedTuple
 
 from mesh.causes import no_effect
 from mesh.errors import ConfigError
@@ -35,9 +35,6 @@ _URL: Final = re.compile(
     rf"(?:(https?)|\$scheme)://(?:({AUTHORITY})|\$(?:best_http_|http_)?host)(?:/?(\$request_uri)|({_PATH}))?"
 )
 
-T = TypeVar("T")
-DefaultT = TypeVar("DefaultT")
-WordT = TypeVar("WordT", bound=str)
 Level = Literal["note", "unsupported", "invalid"]
 
 
@@ -74,11 +71,11 @@ class Annotations:
         """Return whether an annotation that is not yet taken is present without a value."""
         return self._left.get(_full_name(name)) == ""
 
-    def optional(self, name: str, parse: Callable[[str], T], default: DefaultT) -> T | DefaultT:
+    def optional[T, DefaultT](self, name: str, parse: Callable[[str], T], default: DefaultT) -> T | DefaultT:
         """Take a setting. As in ingress-nginx, the default replaces an invalid value."""
         return self._take(name, parse, default, is_essential=False)
 
-    def essential(self, name: str, parse: Callable[[str], T], default: DefaultT) -> T | DefaultT:
+    def essential[T, DefaultT](self, name: str, parse: Callable[[str], T], default: DefaultT) -> T | DefaultT:
         """Take a setting without which the routes must not be served."""
         return self._take(name, parse, default, is_essential=True)
 
@@ -86,7 +83,9 @@ class Annotations:
         """Take a value that may have several lines, or "" if there is none."""
         return self._left.pop(PREFIX + name, "")
 
-    def _take(self, name: str, parse: Callable[[str], T], default: DefaultT, *, is_essential: bool) -> T | DefaultT:
+    def _take[T, DefaultT](
+        self, name: str, parse: Callable[[str], T], default: DefaultT, *, is_essential: bool
+    ) -> T | DefaultT:
         value = self._left.pop(_full_name(name), "")
         if name.endswith(_MULTI_LINE):
             value = ",".join(one.strip() for one in value.split(","))
@@ -152,7 +151,7 @@ def size_bytes(value: str) -> int:
     return min(int(found[1]) * _UNIT_BYTES[found[2]], LIMIT_BYTES_MAX) or LIMIT_BYTES_MAX
 
 
-def one_of(*choices: WordT) -> Callable[[str], WordT]:
+def one_of[WordT: str](*choices: WordT) -> Callable[[str], WordT]:
     """Return a parser of these words in any case."""
 
     def parse(value: str) -> WordT:
@@ -175,7 +174,7 @@ def matching(pattern: str, description: str) -> Callable[[str], str]:
     return parse
 
 
-def list_of(item: Callable[[str], T]) -> Callable[[str], tuple[T, ...]]:
+def list_of[T](item: Callable[[str], T]) -> Callable[[str], tuple[T, ...]]:
     """Return a parser of items between commas. There must be at least one."""
 
     def parse(value: str) -> tuple[T, ...]:

@@ -26,7 +26,7 @@ class Directive(msgspec.Struct, frozen=True, kw_only=True):
 
     name: str
     arguments: tuple[str, ...] = ()
-    block: "tuple[Directive, ...] | None" = None
+    block: tuple[Directive, ...] | None = None
 
 
 def parse_directives(text: str) -> tuple[Directive, ...]:

@@ -6,13 +6,13 @@ matches no request, and in a DENY policy it matches every request.
 """
 
 from collections.abc import Iterator
-from typing import Any, Final, TypeAlias
+from typing import Any, Final
 
 from mesh.errors import ConfigError
 from mesh.resources.istio.authorization_rules import rule_of
 from mesh.traffic.fields import Table
 
-_Object: TypeAlias = dict[str, Any]  # part of a spec that has passed the schema
+type _Object = dict[str, Any]  # part of a spec that has passed the schema
 _PARTS: Final = ("from", "to", "when")
 _MEMBERS: Final = {"from": "source", "to": "operation"}  # a `when` entry has its fields directly
 

@@ -7,7 +7,7 @@ import re
 from collections.abc import Callable, Iterator, Mapping
 from functools import partial
 from ipaddress import ip_network
-from typing import Literal, TypeVar
+from typing import Literal
 
 from mesh.authz.policy_rules import Callers, PolicyRule
 from mesh.authz.principals import Principal, PrincipalList
@@ -50,7 +50,6 @@ _SOURCE_KEYS = {
 
 # Returns a value as it is matched. Raises ValueError with the rest of a sentence about the value.
 _Reader = Callable[[str], str]
-_Value = TypeVar("_Value")
 
 
 def rule_of(rule: Table, action: Literal["allow", "deny"], namespace: str = DEFAULT_NAMESPACE) -> PolicyRule:
@@ -114,7 +113,7 @@ def _condition(condition: Table) -> tuple[ValueList, ...]:
     return tuple(_lists(condition, "values", attribute, readers.get(attribute, _pattern)))
 
 
-def _with_values(condition: Table, found: tuple[_Value, ...]) -> tuple[_Value, ...]:
+def _with_values[Value](condition: Table, found: tuple[Value, ...]) -> tuple[Value, ...]:
     if not found:
         raise InvalidField(condition.where, "it has no values; set values, notValues or both")
     return found
@@ -137,16 +136,16 @@ def _lists(table: Table, field: str, attribute: str, read: _Reader) -> Iterator[
     return (ValueList(attribute, values, negated) for values, negated in _values_and_negations(table, field, read))
 
 
-def _values_and_negations(
-    table: Table, field: str, read: Callable[[str], _Value]
-) -> Iterator[tuple[tuple[_Value, ...], bool]]:
+def _values_and_negations[Value](
+    table: Table, field: str, read: Callable[[str], Value]
+) -> Iterator[tuple[tuple[Value, ...], bool]]:
     """Yield (values, negated) for a field such as `paths`, and for its counterpart `notPaths`."""
     for name, negated in ((field, False), (f"not{field[0].upper()}{field[1:]}", True)):
         if values := _values(table, name, read):
             yield values, negated
 
 
-def _values(table: Table, field: str, read: Callable[[str], _Value]) -> tuple[_Value, ...]:
+def _values[Value](table: Table, field: str, read: Callable[[str], Value]) -> tuple[Value, ...]:
     given = table.texts(field)
     if field in table and not given and not field.startswith("not"):
         # Istio ignores such a list beside other fields: a template without values would then match everything.

@@ -25,7 +25,7 @@ class _Choice(msgspec.Struct, frozen=True, kw_only=True):
     is_disabled: bool = False
     filter: LogFilter = UNFILTERED
 
-    def after(self, rule: LogRule) -> "_Choice":
+    def after(self, rule: LogRule) -> _Choice:
         return _Choice(is_disabled=rule.is_disabled, filter=self.filter if rule.filter is None else rule.filter)
 
 

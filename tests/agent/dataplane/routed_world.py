@@ -72,7 +72,7 @@ class Backend:
                     self.requests.append((head + b"\r\n", body))
                     if not await self._say(stream, self._script.pop(0) if len(self._script) > 1 else self._script[0]):
                         return
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 return
 
     async def _say(self, stream, step):

@@ -90,7 +90,7 @@ def works(client):
     try:
         client.send(GET)
         return client.read_message()[1] == b"ok"
-    except (ConnectionError, ssl.SSLError, AssertionError):
+    except ConnectionError, ssl.SSLError, AssertionError:
         return False
 
 

@@ -94,7 +94,7 @@ async def serve(stream):
             method, path, _version = start.split(b" ")
             await trio.sleep(float(path.split(b"/")[1]))
             await stream.send_all(answer_to(method, path, body))
-    except (EOFError, trio.BrokenResourceError):
+    except EOFError, trio.BrokenResourceError:
         await stream.aclose()
 
 

@@ -235,7 +235,7 @@ def serve_sessions(edge, endpoints, weights=(1, 1), **fields):
         replace(edge.target(name, endpoints=tuple(own)), plain=True, expected_spiffe_ids=())
         for name, own in (("old", endpoints[:1]), ("new", endpoints[1:]))
     )
-    split = Forward(tuple(map(WeightedTarget, ("old", "new"), weights)))
+    split = Forward(tuple(map(WeightedTarget, ("old", "new"), weights, strict=False)))
     rule = Rule(split, session_persistence=SessionPersistence("route", same_site="Lax"))
     edge.apply(edge.chain(routes=table(rule), targets=targets, **fields))
 

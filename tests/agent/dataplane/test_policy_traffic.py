@@ -189,7 +189,7 @@ def test_a_silent_connection_to_a_permissive_port_leaks_nothing(pair):
         try:
             assert ask(with_room) == (200, b"hello")
             break
-        except (AssertionError, OSError):
+        except AssertionError, OSError:
             continue
     hops.apply(mtls="permissive")
 

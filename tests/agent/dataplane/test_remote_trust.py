@@ -43,7 +43,7 @@ def status(hops, authority=None, **certificate):
         client = hops.tls_client(authority=authority, **certificate)
         client.send(REQUEST)
         response = client.sock.recv(4096)
-    except (ssl.SSLError, ConnectionError):
+    except ssl.SSLError, ConnectionError:
         return None
     return int(response.split()[1]) if response else None
 

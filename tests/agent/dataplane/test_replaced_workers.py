@@ -60,7 +60,9 @@ class Scene:
             outbound_port=9191, inbound_port=21000, app_port=8080, address=self.world.address, protocol=protocol,
             target={**ENDLESS, **(target or {})}, **ENDLESS, **inbound,
         )  # fmt: skip
-        return WorkerConfig(1, tuple(map(lambda one, own: replace(one, **own or {}), config.sidecars, (web, api))))
+        return WorkerConfig(
+            1, tuple(map(lambda one, own: replace(one, **own or {}), config.sidecars, (web, api), strict=False))
+        )
 
     def serve(self, config):
         self.world.tables.apply(config)

@@ -41,7 +41,7 @@ async def connect(mesh):
 async def accept(listener):
     try:
         return trio.SocketStream((await listener.accept())[0])
-    except (trio.ClosedResourceError, OSError):
+    except trio.ClosedResourceError, OSError:
         await trio.sleep_forever()
 
 

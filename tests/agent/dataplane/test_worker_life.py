@@ -330,7 +330,7 @@ def test_endpoints_may_be_host_names(pair):
 def accepts(address, port):
     try:
         socket.create_connection((address, port), 5).close()
-    except (ConnectionRefusedError, ConnectionResetError):  # reset: it closed while we were connecting
+    except ConnectionRefusedError, ConnectionResetError:  # reset: it closed while we were connecting
         return False
     return True
 

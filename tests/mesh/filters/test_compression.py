@@ -1,9 +1,8 @@
 """The choice of an encoding, the headers of a compressed response, and the limits of a worker's encoders."""
 
 import gzip
-import importlib
 import random
-import sys
+from compression import zstd
 from types import SimpleNamespace
 
 import pytest
@@ -12,8 +11,6 @@ from mesh.filters.base import Call
 from mesh.filters.compression.encoders import TURN_BYTES_MAX, ZSTD_STREAMS_MAX, Encoders
 from mesh.filters.compression.filter import CompressionFilter, acceptable
 from mesh.http.head import RequestHead, ResponseHead
-
-zstd = importlib.import_module("compression.zstd" if sys.version_info >= (3, 14) else "backports.zstd")
 
 HTML = ((b"content-type", b"Text/HTML; charset=utf-8"),)
 BOTH = (b"zstd", b"gzip")

@@ -102,7 +102,7 @@ def test_a_routing_resource_is_in_the_scope_of_every_service_that_it_affects(kin
         document = Document(kind.name, "one", "shop", renamed(any_document(kind.spec, rng), rng))
         try:
             services = translate_or_skip(document).services
-        except (KeyError, ValueError):  # a field that the schema rejects
+        except KeyError, ValueError:  # a field that the schema rejects
             continue
         scopes = scopes_of(entry_of(document))
         if MESH_WIDE not in scopes:

@@ -63,7 +63,7 @@ class Running:
         while True:
             try:
                 result = await self.backend.apply(command)
-            except (OutcomeUnknown, NoLeader, Unreachable):
+            except OutcomeUnknown, NoLeader, Unreachable:
                 await trio.sleep(0.05)
             else:
                 assert isinstance(result, Applied), result

@@ -15,7 +15,6 @@ import time
 from collections.abc import Callable, Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
-from typing import TypeVar
 
 import trio
 
@@ -32,7 +31,6 @@ from tests.support.sidecars.cluster_defaults import defaults_entry
 
 __all__ = ["AgentProcess", "Cluster", "cluster_of", "cpu_seconds", "wait_until"]
 
-T = TypeVar("T")
 
 _ROOT = Path(__file__).parents[3]
 READY_S = 180.0  # a loaded machine, on which starting Python takes its time; a healthy agent needs well under one
@@ -40,7 +38,7 @@ HTTP_PORT, SERF_PORT, RPC_PORT = 8500, 8301, 8300
 _CREDENTIALS = struct.Struct("3i")  # pid, uid, gid
 
 
-def wait_until(
+def wait_until[T](
     condition: Callable[[], T], *, timeout_s: float = READY_S, interval_s: float = 0.02, why: Callable[[], str] = str
 ) -> T:
     """Poll until the condition returns a true value, and return that. `why` gives the message of a timeout."""
@@ -63,7 +61,7 @@ def is_alive(pid: int) -> bool:
     """Whether the process runs; one that has ended may wait to be buried."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0] != "Z"
-    except (FileNotFoundError, ProcessLookupError):
+    except FileNotFoundError, ProcessLookupError:
         return False
 
 
@@ -220,7 +218,7 @@ class AgentProcess:
         """The body of a 200, else empty."""
         try:
             status, body = self.request("GET", path)
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return b""
         return body if status == 200 else b""
 
@@ -234,7 +232,7 @@ class AgentProcess:
         """Whether a write through this agent succeeds now."""
         try:
             return self.request("PUT", f"/v1/kv/ready/{self.name}", b"x")[0] == 200
-        except (OSError, http.client.HTTPException):
+        except OSError, http.client.HTTPException:
             return False
 
     def leader(self) -> str:

@@ -64,10 +64,10 @@ class Recipe:
     key: Key = KEY
     hash_algorithm: hashes.HashAlgorithm | None = field(default_factory=hashes.SHA256)
 
-    def change(self, **changes: object) -> "Recipe":
+    def change(self, **changes: object) -> Recipe:
         return replace(self, **changes)
 
-    def build(self, issuer: "x509.Certificate | None" = None, issuer_key: Key | None = None) -> x509.Certificate:
+    def build(self, issuer: x509.Certificate | None = None, issuer_key: Key | None = None) -> x509.Certificate:
         """Self-signed when no issuer is given."""
         subject = x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, self.subject)] if self.subject else [])
         builder = (

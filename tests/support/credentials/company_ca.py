@@ -25,7 +25,7 @@ class CompanyCa:
         self.chain_pem = ""
         self.chain_pem = self._issue(self._name, self.key.public_key(), (), 3650)
 
-    def below(self, name: str, *extensions, days: int = 1000, key=None) -> "CompanyCa":
+    def below(self, name: str, *extensions, days: int = 1000, key=None) -> CompanyCa:
         """Return an intermediate CA that this one has signed."""
         lower = copy.copy(self)
         lower.key, lower._name = key or ec.generate_private_key(ec.SECP256R1()), _name(name)

@@ -77,7 +77,7 @@ def status(client, host="shop.example", headers=b""):
     try:
         client.send(b"GET / HTTP/1.1\r\nHost: %b\r\n%b\r\n" % (host.encode(), headers))
         return int(client.read_message()[0][9:12])
-    except (ssl.SSLError, ConnectionError, AssertionError):
+    except ssl.SSLError, ConnectionError, AssertionError:
         return None
 
 

@@ -20,7 +20,7 @@ WAIT_MS = 60_000  # on a loaded machine
 
 
 @contextmanager
-def chromium() -> Iterator["Browser"]:
+def chromium() -> Iterator[Browser]:
     """The browser, as long as the block lasts."""
     from playwright.sync_api import sync_playwright
 
@@ -46,7 +46,7 @@ class Browser:
             yield context.new_page()
 
     @contextmanager
-    def visit(self, url: str, *, may_fail: str = "", may_ask: str = "", may_open: str = "") -> Iterator["Visit"]:
+    def visit(self, url: str, *, may_fail: str = "", may_ask: str = "", may_open: str = "") -> Iterator[Visit]:
         """
         The page of the agent at `url`; at the end nothing may have gone wrong but requests with `may_fail`, and it may
         have asked nothing but `may_ask`. The visitor says no. `may_open` is the URL of one other site.

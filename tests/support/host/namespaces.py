@@ -24,7 +24,7 @@ needs_namespaces = needs("ip", "nft", as_root=True)
 class Host:
     """A network namespace whose interface eth0 is on the link."""
 
-    def __init__(self, number: int, switch: "Host | None" = None) -> None:
+    def __init__(self, number: int, switch: Host | None = None) -> None:
         self.namespace = f"mesh-test-{os.getpid()}-{next(_NUMBERS)}"
         self.address = f"10.78.0.{number}"
         self.address_v6 = f"fd78::{number}"

@@ -37,7 +37,7 @@ async def listening(answer: Callable[[bytes], bytes] | None = None) -> AsyncIter
                     head += data
                 if answer is not None:
                     await stream.send_all(answer(head))
-            except (trio.BrokenResourceError, trio.ClosedResourceError):
+            except trio.BrokenResourceError, trio.ClosedResourceError:
                 return
 
     async with trio.open_nursery() as nursery:

@@ -82,7 +82,7 @@ class Peer:
         """Whether the stream ends here: closed, or reset."""
         try:
             return not self.buffer and not self._fill()
-        except (ConnectionResetError, ssl.SSLError):
+        except ConnectionResetError, ssl.SSLError:
             return True
 
     def was_reset(self):

@@ -63,7 +63,7 @@ def differences(before: object, after: object) -> Iterator[tuple[type, str, obje
 
 def _have_same_structure(old: object, new: object) -> bool:
     if isinstance(old, tuple) and isinstance(new, tuple):
-        return len(old) == len(new) and all(map(_have_same_structure, old, new))
+        return len(old) == len(new) and all(map(_have_same_structure, old, new, strict=False))
     return isinstance(old, Struct) and type(old) is type(new)
 
 

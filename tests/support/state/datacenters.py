@@ -4,12 +4,12 @@ from collections.abc import Callable, Mapping
 
 from mesh.errors import DatacenterAway, MeshError, UnknownDatacenter
 from mesh.model.query import ReadQuery
-from mesh.model.steps import DatacentersQuery, NonLocalQuery, RemoteQuery, ResultT, Steps
+from mesh.model.steps import DatacentersQuery, NonLocalQuery, RemoteQuery, Steps
 from mesh.state import queries
 from mesh.state.store import Store
 
 
-def outcome(
+def outcome[ResultT](
     steps: Steps[ResultT],
     stores: Mapping[str, Store | None],
     *,

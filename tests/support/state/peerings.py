@@ -73,7 +73,7 @@ class Relay:
     def address(self) -> str:
         return f"127.0.0.1:{self.port}"
 
-    async def run(self, *, task_status: trio.TaskStatus["Relay"]) -> None:
+    async def run(self, *, task_status: trio.TaskStatus[Relay]) -> None:
         listeners = await trio.open_tcp_listeners(0, host="127.0.0.1")
         self.port = listeners[0].socket.getsockname()[1]
         task_status.started(self)

@@ -9,7 +9,7 @@ from agent.system.runtime import Runtime
 from mesh.errors import MeshError, NoLeader, Refused, UnknownDatacenter, Unreachable
 from mesh.model.ca import CaConfig, IssuedLeaf
 from mesh.model.command import COMMAND_CODEC, Command, CommandResult
-from mesh.model.query import IndexedResult, QueryResultT, ReadMeta, ReadOptions, ReadQuery
+from mesh.model.query import IndexedResult, ReadMeta, ReadOptions, ReadQuery
 from mesh.model.session import Session
 from mesh.state import queries
 from mesh.state.fsm import Fsm
@@ -61,7 +61,9 @@ class MemoryBackend:
         self.registry.notify(self.fsm.take_changes())
         return result
 
-    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT]:
         await trio.lowlevel.checkpoint()
         self.options.append(options)
         until = trio.current_time() + options.wait_s
@@ -90,7 +92,9 @@ class MemoryBackend:
             return None
         return self.registry.register(reading.watch_keys, wake).close
 
-    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT] | None:
         return None
 
     async def renew_session(self, session_id: str) -> Session | None:
@@ -104,13 +108,13 @@ class MemoryBackend:
     async def datacenters(self) -> tuple[str, ...]:
         return ("dc1",)
 
-    def on_behalf(self, token: str) -> "MemoryBackend":
+    def on_behalf(self, token: str) -> MemoryBackend:
         return self
 
-    def for_prepared(self, query_id: str) -> "MemoryBackend":
+    def for_prepared(self, query_id: str) -> MemoryBackend:
         return self
 
-    def in_datacenter(self, name: str) -> "MemoryBackend":
+    def in_datacenter(self, name: str) -> MemoryBackend:
         if name != "dc1":
             raise UnknownDatacenter("No path to datacenter")
         return self

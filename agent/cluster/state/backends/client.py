@@ -32,7 +32,7 @@ from mesh.errors import (
     Unreachable,
 )
 from mesh.model.command import Command, CommandResult
-from mesh.model.query import IndexedResult, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.query import IndexedResult, ReadOptions, ReadQuery
 
 _LOG = logging.getLogger("mesh.client")
 
@@ -101,7 +101,7 @@ class ClientBackend(RemoteBackend):
         require_supported_by_live_servers(command, self._servers)
         return await super().apply(command)
 
-    async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
+    async def ask[QueryResultT](self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result."""
         try:
             return await super().ask(call)
@@ -115,7 +115,9 @@ class ClientBackend(RemoteBackend):
             await self._servers.reconnection.wait()
         return await super().poll_edges(call)
 
-    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, from a subscription if possible."""
         is_alone = self._servers.preferred() is None and self.is_alone()
         if self._views is not None and not self._principal.prepared and not is_alone:
@@ -126,7 +128,9 @@ class ClientBackend(RemoteBackend):
             options = replace(options, wait_s=max(0.0, until - trio.current_time()))
         return await super().read(query, options)
 
-    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT] | None:
         """Return the result of a stale read if a subscription has it, or else None."""
         if self._views is None or self._principal.prepared:
             return None

@@ -26,7 +26,7 @@ from agent.system.backoff import WAIT_JITTER_SHARE
 from agent.system.gate import gate_for
 from mesh.errors import MeshError, OutcomeUnknown
 from mesh.model.command import Command, CommandResult
-from mesh.model.query import IndexedResult, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.query import IndexedResult, ReadOptions, ReadQuery
 from mesh.model.wan_addresses import by_wan_addresses
 
 RETRY_S_MIN = 0.05
@@ -64,7 +64,7 @@ class RemoteBackend(RpcBackend):
         If `repeatable` is true, the call may be sent again when its response is lost.
         """
 
-    async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
+    async def ask[QueryResultT](self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result."""
         timeout_s = RPC_TIMEOUT_S + call.wait_s
         if self._principal is not OWN:
@@ -84,7 +84,9 @@ class RemoteBackend(RpcBackend):
         """Start nothing and return False, so that the caller awaits `apply`: a commit over RPC needs a waiting task."""
         return False
 
-    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT]:
         """Run a query with the requested consistency, blocking if `options.min_index` > 0."""
         started = trio.current_time()
         wait_s = options.wait_s if options.min_index else 0.0
@@ -113,7 +115,9 @@ class RemoteBackend(RpcBackend):
         """Return None, so that the caller uses a blocking `read`: there is no local state to watch."""
         return None
 
-    def read_at_once(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT] | None:
+    def read_at_once[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT] | None:
         """Return None, so that the caller awaits `read`: there is no local state to serve the query from."""
         return None
 
@@ -143,7 +147,9 @@ class RemoteDatacenterBackend(RemoteBackend):
         self._local_datacenter = home
         self._wan_addresses = wan_addresses
 
-    async def read(self, query: ReadQuery[QueryResultT], options: ReadOptions) -> IndexedResult[QueryResultT]:
+    async def read[QueryResultT](
+        self, query: ReadQuery[QueryResultT], options: ReadOptions
+    ) -> IndexedResult[QueryResultT]:
         """Run a query in the remote datacenter, and translate the result's addresses to WAN addresses if configured."""
         result = await super().read(query, options)
         return IndexedResult(by_wan_addresses(result.value), result.meta) if self._wan_addresses else result

@@ -6,14 +6,13 @@ from typing import Protocol
 from agent.cluster.state.backend import Backend
 from agent.common.rpc.calls import Call, EdgesPollCall, EdgesRequest, RenewSessionCall, SignLeafCall, StatusCall
 from mesh.model.ca import IssuedLeaf
-from mesh.model.query import QueryResultT
 from mesh.model.session import Session
 
 
 class Datacenter(Backend, Protocol):
     """An interface to one datacenter's servers: state reads and writes as in `Backend`, plus any other RPC call."""
 
-    async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
+    async def ask[QueryResultT](self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result.
 
         Raises the error that the server's handler raised, or NoLeader, Unreachable or OutcomeUnknown if the call could
@@ -21,15 +20,15 @@ class Datacenter(Backend, Protocol):
         """
         ...
 
-    def on_behalf(self, token: str) -> "Datacenter":
+    def on_behalf(self, token: str) -> Datacenter:
         """Return a backend whose calls are authorized and filtered with this ACL token."""
         ...
 
-    def for_prepared(self, query_id: str) -> "Datacenter":
+    def for_prepared(self, query_id: str) -> Datacenter:
         """Return a backend whose reads use the prepared query's ACL token, if the query has one."""
         ...
 
-    def in_datacenter(self, name: str) -> "Datacenter":
+    def in_datacenter(self, name: str) -> Datacenter:
         """Return a backend for the named datacenter, which may be the local one."""
         ...
 
@@ -41,7 +40,7 @@ class RpcBackend(ABC):
     """
 
     @abstractmethod
-    async def ask(self, call: Call[QueryResultT]) -> QueryResultT:
+    async def ask[QueryResultT](self, call: Call[QueryResultT]) -> QueryResultT:
         """Send an RPC call to the datacenter's servers and return its result."""
 
     async def renew_session(self, session_id: str) -> Session | None:

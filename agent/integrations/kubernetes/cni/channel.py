@@ -2,7 +2,6 @@
 
 from collections.abc import AsyncGenerator
 from contextlib import suppress
-from typing import TypeVar
 
 import msgspec
 import trio
@@ -11,8 +10,6 @@ from mesh.errors import ProtocolError
 from mesh.kubernetes.cni.messages import MESSAGE_BYTES_MAX
 
 SEND_S = 10.0
-
-_Message = TypeVar("_Message")
 
 
 class Channel:
@@ -33,7 +30,7 @@ class Channel:
                 return
             self._stream.socket.close()
 
-    async def receive(self, decoder: msgspec.json.Decoder[_Message]) -> AsyncGenerator[_Message, None]:
+    async def receive[Message](self, decoder: msgspec.json.Decoder[Message]) -> AsyncGenerator[Message]:
         """Yield messages until the connection ends. Raise ProtocolError for one that is invalid or too long."""
         pending = bytearray()
         try:
@@ -46,7 +43,7 @@ class Channel:
                 pending += rest
                 if len(pending) > MESSAGE_BYTES_MAX:
                     raise ProtocolError(f"a message is longer than {MESSAGE_BYTES_MAX} bytes")
-        except (trio.BrokenResourceError, trio.ClosedResourceError):
+        except trio.BrokenResourceError, trio.ClosedResourceError:
             return
         except (msgspec.DecodeError, UnicodeDecodeError, RecursionError) as error:
             raise ProtocolError(f"invalid message: {error}") from error

@@ -202,7 +202,7 @@ class Enroller:
                 with trio.fail_after(WORK_S):
                     async with self._guard_reads:  # the cache may lack a label that was set a moment ago
                         placement = await self._workloads.read(pod.key)
-            except (ApiError, Unreachable, InternalFailure, trio.TooSlowError):
+            except ApiError, Unreachable, InternalFailure, trio.TooSlowError:
                 placement = None
         return json_response(placement is not None and pod_id(placement.pod) == pod and placement.mode != "node")
 

@@ -8,7 +8,7 @@ from weakref import WeakValueDictionary
 import trio
 
 from agent.integrations.kubernetes.context import Context
-from agent.integrations.kubernetes.informer import ObjectT, Pending
+from agent.integrations.kubernetes.informer import Pending
 from agent.integrations.kubernetes.resources.custom import CustomResources
 from agent.system.error_isolation import Attempt, isolate, isolate_request
 from mesh.kubernetes.enrollment.canaries import CANARY
@@ -135,7 +135,7 @@ class Workloads:
         if [*targets_of(before or Registration())] != [*targets_of(after or Registration())]:
             self._apply(lambda: self.index.set_api_calls(self._context.api_calls()))
 
-    def _listener(
+    def _listener[ObjectT: Object](
         self, store: Callable[[Key, ObjectT | None], Iterable[Change]]
     ) -> Callable[[ObjectT | None, ObjectT | None], None]:
         def listener(before: ObjectT | None, after: ObjectT | None) -> None:

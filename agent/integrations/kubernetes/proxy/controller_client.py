@@ -4,7 +4,7 @@ import ssl
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 import httpx
@@ -16,8 +16,6 @@ from agent.system.net.external_tls import external_context
 from mesh.errors import ConfigError, Refused, Unreachable
 from mesh.kubernetes.cni.messages import Problem
 from mesh.kubernetes.workload import WAIT_S, Admission, Assignment, Enrollment
-
-T = TypeVar("T")
 
 CONNECT_TIMEOUT_S: Final = 3.0
 REQUEST_TIMEOUT_S: Final = 15.0
@@ -47,7 +45,7 @@ class ControllerClient:
         """Publish a warning as an event on a pod of this node."""
         await self._call("POST", "/v1/problems", {}, type(None), REQUEST_TIMEOUT_S, msgspec.json.encode(problem))
 
-    async def _call(
+    async def _call[T](
         self,
         method: str,
         path: str,

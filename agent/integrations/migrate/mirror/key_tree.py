@@ -30,11 +30,11 @@ class _Folder:
 
     index: int = 0  # 0 if it has to be read
     cost: int = 0  # of the last read as a whole, in keys
-    children: dict[str, "_Folder"] = field(default_factory=dict)
+    children: dict[str, _Folder] = field(default_factory=dict)
     digests: list[int] = field(default_factory=list)
     items: list[Item] = field(default_factory=list)
 
-    def walk(self) -> Iterator["_Folder"]:
+    def walk(self) -> Iterator[_Folder]:
         yield self
         for child in self.children.values():
             yield from child.walk()

@@ -4,7 +4,7 @@ import logging
 import time
 from collections.abc import Callable, Sequence
 from functools import partial
-from typing import Final, TypeVar
+from typing import Final
 
 import trio
 
@@ -24,8 +24,6 @@ from agent.system.logs.repeats import RepeatedLog
 from agent.system.runtime import Runtime
 from mesh.errors import MeshError, shortened
 
-T = TypeVar("T")
-
 HEARTBEAT_S: Final = 1.0
 RETRY_S: Final = 1.0
 RELEASE_S: Final = 15.0
@@ -39,7 +37,7 @@ _LOG = logging.getLogger("mesh.migrate")
 class _Progress:
     """The state of one stream in one term. The lag continues from an `earlier` term, since only a pass ends it."""
 
-    def __init__(self, earlier: "_Progress | None") -> None:
+    def __init__(self, earlier: _Progress | None) -> None:
         self.in_step_at: float = time.monotonic() if earlier is None else earlier.in_step_at
         self.errors = ["the first pass has not finished"]
         self.notes: list[str] = []
@@ -157,6 +155,6 @@ def _first(messages: list[str]) -> list[str]:
     return shortened(messages, MESSAGES_MAX)
 
 
-async def _in_thread(function: Callable[[], T]) -> T:
+async def _in_thread[T](function: Callable[[], T]) -> T:
     """Run blocking requests in a thread. After a cancellation, the end of the term stops its writes."""
     return await trio.to_thread.run_sync(function, abandon_on_cancel=True)

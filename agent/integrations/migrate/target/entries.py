@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from functools import cache
-from typing import Final, TypeVar
+from typing import Final
 from urllib.parse import quote
 
 from msgspec.structs import replace
@@ -31,8 +31,6 @@ from mesh.model.replication import is_replicable
 from mesh.state.validation import intentions_of
 from mesh.traffic.fields import LenientTable
 
-T = TypeVar("T")
-
 _ORDER: Final = (
     "mesh", "proxy-defaults", "service-defaults", "jwt-provider", SERVICE_INTENTIONS, "service-resolver",
     "service-splitter", "service-router", "inline-certificate", "file-system-certificate", "api-gateway",
@@ -57,7 +55,7 @@ def restricts_calls(item: Item) -> bool:
     )
 
 
-def with_retries(things: list[T], attempt: Callable[[T], Result]) -> Iterator[Result]:
+def with_retries[T](things: list[T], attempt: Callable[[T], Result]) -> Iterator[Result]:
     """Attempt each thing, and retry the rejected ones while others succeed, because entries refer to each other."""
     while things:
         failed = []

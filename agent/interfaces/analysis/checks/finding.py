@@ -48,7 +48,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         level: Level | None = None,
         qualifier: str = "",
         group: str = "",
-    ) -> "Finding":
+    ) -> Finding:
         """Return a finding of a declared kind.
 
         If the kind's check has no name, the finding is named after the first of `objects`, unless `name` is given.
@@ -67,7 +67,7 @@ class Finding(msgspec.Struct, frozen=True, kw_only=True):
         )
         return found.with_objects(objects)
 
-    def with_objects(self, objects: Iterable[ObjectRef]) -> "Finding":
+    def with_objects(self, objects: Iterable[ObjectRef]) -> Finding:
         """Return the finding with further objects."""
         return replace(self, objects=tuple(dict.fromkeys((*self.objects, *objects)))[:OBJECTS_MAX])
 

@@ -29,7 +29,7 @@ class Outdated(msgspec.Struct, rename="pascal", frozen=True):
         """The groups of connections, each with its node."""
         return [(node.node, one) for node in self.nodes for one in node.connections]
 
-    def between(self, caller: str, service: str) -> "Outdated":
+    def between(self, caller: str, service: str) -> Outdated:
         """Return only the connections that `caller` has opened, and those that `service` has accepted."""
         nodes, caller, service = [], fold(caller), fold(service)
         for node in self.nodes:

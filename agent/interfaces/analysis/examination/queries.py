@@ -3,7 +3,7 @@
 from abc import ABC, abstractmethod
 from collections.abc import Callable, Generator, Iterable, Iterator, Mapping, Sequence
 from http import HTTPStatus
-from typing import Any, Final, TypeVar
+from typing import Any, Final
 
 import msgspec
 
@@ -16,8 +16,6 @@ from agent.interfaces.analysis.traffic_metrics import FailingHop, RouteRow, Rout
 from mesh.errors import Code
 from mesh.findings import kinds
 from mesh.names import fold
-
-T = TypeVar("T")
 
 REASON_CHARS_MAX: Final = 200
 SELF, _MEMBERS, _HEALTH = "/v1/agent/self", "/v1/agent/members", "/v1/operator/autopilot/health"
@@ -60,23 +58,23 @@ class AgentQueries(ABC):
     def fetch(self, method: str, path: str, params: Mapping[str, str], accept: Sequence[int] = ()) -> Response:
         """Make a request. Raise ApiError if its status is neither 2xx nor in `accept`."""
 
-    def _get(self, path: str, shape: type[T], **params: str) -> T:
+    def _get[T](self, path: str, shape: type[T], **params: str) -> T:
         return msgspec.json.decode(self.fetch("GET", path, params).body, type=shape)
 
     def leader(self) -> str | None:
         """Return the leader's address, "" if there is no leader, or None if no server responds."""
         return self.optional("/v1/status/leader", str)
 
-    def cached(self, path: str, shape: type[T]) -> T | None:
+    def cached[T](self, path: str, shape: type[T]) -> T | None:
         """Return the cached response for the API path `path`, or None if there is none of the type `shape`."""
         result = self._results.get(path)
         return result if isinstance(result, shape) else None
 
-    def optional(self, path: str, shape: type[T], **params: str) -> T | None:
+    def optional[T](self, path: str, shape: type[T], **params: str) -> T | None:
         """Query `path`, and return None if that fails."""
         try:
             return self._get(path, shape, **params)
-        except (ApiError, ValueError):
+        except ApiError, ValueError:
             return None
 
     def instances(self, service: str) -> tuple[CatalogInstance, ...]:
@@ -98,7 +96,7 @@ class AgentQueries(ABC):
         """Return whether ACLs filtered the cached response for the API path `path`."""
         return path in self._filtered
 
-    def evaluate(
+    def evaluate[T](
         self,
         group: str,
         path: str,
@@ -139,7 +137,7 @@ class AgentQueries(ABC):
         found = look(result)
         yield from (found,) if isinstance(found, Finding) else found
 
-    def read_if_available(self, group: str, path: str, shape: type[T]) -> Generator[Finding, None, T | None]:
+    def read_if_available[T](self, group: str, path: str, shape: type[T]) -> Generator[Finding, None, T | None]:
         """Query a path that only adds details, and return the response, or None if that fails.
 
         Only a denial is reported as not checked.

@@ -1,7 +1,6 @@
 """The base class and helpers of the ACL endpoints."""
 
 from collections.abc import Callable, Sequence
-from typing import TypeVar
 
 from msgspec.structs import replace
 
@@ -25,8 +24,6 @@ from mesh.errors import AclDisabled, Code, InvalidRequest, NotFound
 from mesh.model.acl import AclAuthMethod, AclBindingRule, AclKind, AclPolicy, AclRole, AclRow, AclToken, Mode
 from mesh.model.command import AclDelete, AclSet, Applied
 from mesh.model.query import GetAclMode, ListAcl, ReadOptions
-
-RowT = TypeVar("RowT", AclPolicy, AclRole, AclToken, AclAuthMethod, AclBindingRule)
 
 FRESH = ("stale", "consistent")  # ACL reads support these parameters only: as in Consul, they do not block
 
@@ -75,7 +72,9 @@ class AclFamily(StateFamily):
         reply = inner(request)
         return reply if isinstance(reply, ApiResponse) else await reply
 
-    async def _rows(self, kind: type[RowT], key: str = "") -> tuple[RowT, ...]:
+    async def _rows[RowT: (AclPolicy, AclRole, AclToken, AclAuthMethod, AclBindingRule)](
+        self, kind: type[RowT], key: str = ""
+    ) -> tuple[RowT, ...]:
         """Return all ACL objects of one type, such as all policies, or only the one whose ID or name is `key`.
 
         The read does not use the caller's token, so the result is not filtered by the caller's permissions.
@@ -83,7 +82,7 @@ class AclFamily(StateFamily):
         found: tuple[AclRow, ...] = (await self._agents_own.read(ListAcl(_KINDS[kind], key), ReadOptions())).value
         return tuple(row for row in found if isinstance(row, kind))
 
-    async def _read_visible(
+    async def _read_visible[RowT: (AclPolicy, AclRole, AclToken, AclAuthMethod, AclBindingRule)](
         self, request: ApiRequest, kind: type[RowT], key: str = ""
     ) -> tuple[tuple[RowT, ...], ReadResult]:
         """Read all ACL objects of one type with the caller's token, or only the one whose ID or name is `key`.
@@ -107,7 +106,9 @@ class AclFamily(StateFamily):
             return {row.policy_id: row.name for row in rows}
         return {row.role_id: row.name for row in await self._rows(AclRole)}
 
-    async def _write(self, request: ApiRequest, row: RowT, old: RowT | None = None, *, life_s: float = 0.0) -> RowT:
+    async def _write[RowT: (AclPolicy, AclRole, AclToken, AclAuthMethod, AclBindingRule)](
+        self, request: ApiRequest, row: RowT, old: RowT | None = None, *, life_s: float = 0.0
+    ) -> RowT:
         """Store the ACL object `row` and return it with its new Raft indexes. Raise Refused if the servers reject it.
 
         For an update, `old` is the stored version of the object. For a token that expires, `life_s` is its lifetime in
@@ -118,7 +119,9 @@ class AclFamily(StateFamily):
         assert isinstance(result, Applied)
         return replace(row, create_index=old.create_index if old else result.index, modify_index=result.index)
 
-    async def _delete(self, request: ApiRequest, kind: type[RowT], key: str, what: str) -> ApiResponse:
+    async def _delete[RowT: (AclPolicy, AclRole, AclToken, AclAuthMethod, AclBindingRule)](
+        self, request: ApiRequest, kind: type[RowT], key: str, what: str
+    ) -> ApiResponse:
         """Delete the ACL object identified by `key` and respond with `true`. Raise NotFound if it does not exist.
 
         `what` is the word for the object in the error message, such as "policy".
@@ -141,7 +144,9 @@ def body_fields(request: ApiRequest, names: tuple[str, ...], what: str) -> Field
         raise InvalidRequest(f"Bad request: {what} decoding failed: {error}", code=error.code) from None
 
 
-def first_or_error(rows: Sequence[RowT], what: str) -> RowT:
+def first_or_error[RowT: (AclPolicy, AclRole, AclToken, AclAuthMethod, AclBindingRule)](
+    rows: Sequence[RowT], what: str
+) -> RowT:
     """Return the first ACL object that a lookup found. Raise NotFound if the lookup found none.
 
     `what` is the word for the object in the error message, such as "policy".

@@ -1,7 +1,7 @@
 """The declaration of routes: `@route` on a method of an `Endpoints` class."""
 
 from collections.abc import Callable, Mapping
-from typing import Any, ClassVar, TypedDict, TypeVar, Unpack, get_args
+from typing import Any, ClassVar, TypedDict, Unpack, get_args
 
 from msgspec.structs import replace
 
@@ -9,7 +9,6 @@ from agent.common.http.messages import ApiRequest, Reply
 from agent.common.http.permission import Permission, Precheck
 from agent.common.http.request import Described, Method, ResponseSpec, Route
 
-_HandlerT = TypeVar("_HandlerT", bound=Callable[[Any, ApiRequest], Reply])
 _METHODS: Mapping[str, Method] = {method: method for method in get_args(Method)}
 
 
@@ -27,13 +26,13 @@ class _Details(TypedDict, total=False):
     headers: tuple[str, ...]
 
 
-def route(
+def route[HandlerT: Callable[[Any, ApiRequest], Reply]](
     endpoint: str, summary: str, permission: Permission, **details: Unpack[_Details]
-) -> Callable[[_HandlerT], _HandlerT]:
+) -> Callable[[HandlerT], HandlerT]:
     """Declare that a method handles `endpoint`, such as `GET /v1/kv/:key`. One method can have several routes."""
     method, pattern = endpoint.split()
 
-    def declare(handler: _HandlerT) -> _HandlerT:
+    def declare(handler: HandlerT) -> HandlerT:
         unbound: Any = handler  # `Endpoints.routes` supplies `self`
         declared = Route(_METHODS[method], pattern, unbound, summary=summary, permission=permission, **details)
         vars(handler).setdefault("routes", []).insert(0, declared)

@@ -4,7 +4,7 @@ import math
 from collections import OrderedDict
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 import trio
@@ -35,13 +35,9 @@ from agent.system.slices import run_sliced
 from mesh.discovery.lookups import is_service_lookup
 from mesh.errors import CODE_HEADER, Code, MeshError
 from mesh.model.acl import ANONYMOUS_SECRET
-from mesh.model.query import QueryResultT, ReadMeta, ReadOptions, ReadQuery
+from mesh.model.query import ReadMeta, ReadOptions, ReadQuery
 from mesh.model.slices import Sliced, fits_one_step
 from mesh.state.filter import names_tags
-
-RowT = TypeVar("RowT")
-ValueT = TypeVar("ValueT")
-JsonT = TypeVar("JsonT", bound=Mapping[str, object])
 
 BODY_KEPT_BYTES_MAX = 64 * 1024  # the largest response body that is cached
 KEPT_BYTES_MAX = 8 * 1024 * 1024  # the cache size of one endpoint family
@@ -62,7 +58,7 @@ class ReadResult(msgspec.Struct, frozen=True):
     cache: CacheUse | None = None  # None unless the request has `?cached`, or got a last known result
 
     @classmethod
-    def of_all(cls, metas: Iterable[ReadMeta], options: ReadOptions) -> "ReadResult":
+    def of_all(cls, metas: Iterable[ReadMeta], options: ReadOptions) -> ReadResult:
         """Combine several reads into one ReadResult, with the metadata of the read with the highest Raft index."""
         return cls(max(metas, key=lambda meta: meta.index), options)
 
@@ -107,7 +103,7 @@ class ResponseCache:
         self._bytes = 0
         self._requested: set[int] = set()  # IDs of the values that were requested before
 
-    def response(self, value: ValueT, headers: TextHeaders, shape: Callable[[ValueT], object]) -> ApiResponse:
+    def response[ValueT](self, value: ValueT, headers: TextHeaders, shape: Callable[[ValueT], object]) -> ApiResponse:
         """Convert the query result `value` with the function `shape`, and return it as a JSON response.
 
         The encoded body is reused if it is cached for the same object. `shape` is not part of the cache key, so always
@@ -190,7 +186,7 @@ class StateFamily(Endpoints):
         near = request.params.get("near")
         return self._node_name if near == "_agent" else near
 
-    def _respond(
+    def _respond[QueryResultT](
         self, request: ApiRequest, query: ReadQuery[QueryResultT], respond: Callable[[QueryResultT, ReadResult], Reply]
     ) -> Reply:
         """Run a state query and return the response that the function `respond` builds from its result.
@@ -200,12 +196,12 @@ class StateFamily(Endpoints):
         found = self._read_immediately(request, query)
         return self._respond_async(request, query, respond) if found is None else respond(*found)
 
-    async def _respond_async(
+    async def _respond_async[QueryResultT](
         self, request: ApiRequest, query: ReadQuery[QueryResultT], respond: Callable[[QueryResultT, ReadResult], Reply]
     ) -> ApiResponse:
         return await await_response(respond(*await self._read(request, query)))
 
-    def _read_immediately(
+    def _read_immediately[QueryResultT](
         self, request: ApiRequest, query: ReadQuery[QueryResultT]
     ) -> tuple[QueryResultT, ReadResult] | None:
         """Run a state query without waiting, and return its result and metadata. Return None if it would have to wait.
@@ -223,7 +219,9 @@ class StateFamily(Endpoints):
         meta = _visible_meta(request, result.meta) if result.meta.is_less else result.meta
         return result.value, ReadResult(meta, options)
 
-    async def _read(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> tuple[QueryResultT, ReadResult]:
+    async def _read[QueryResultT](
+        self, request: ApiRequest, query: ReadQuery[QueryResultT]
+    ) -> tuple[QueryResultT, ReadResult]:
         """Run a state query with the request's ACL token and read options, and return its result and metadata.
 
         Raise InvalidRequest for invalid parameters, Unreachable if no server can be reached, and NoLeader if the read
@@ -242,14 +240,14 @@ class StateFamily(Endpoints):
             result, use = await ask(options)
         return result.value, ReadResult(_visible_meta(request, result.meta), options, use)
 
-    async def _read_from_servers(
+    async def _read_from_servers[QueryResultT](
         self, request: ApiRequest, query: ReadQuery[QueryResultT], options: ReadOptions
     ) -> Answer[QueryResultT]:
         if self._cache is not None and request.params.has("cached"):
             return await self._cache.read(query, options, datacenter=self._datacenter, token=request.token)
         return await self._backend(request).read(query, options), None
 
-    def _respond_with_rows(
+    def _respond_with_rows[RowT, JsonT: Mapping[str, object]](
         self, request: ApiRequest, query: ReadQuery[tuple[RowT, ...]], to_json: Callable[[RowT], JsonT], kind: RowKind
     ) -> Reply:
         """Run a state query and respond with its results as a JSON list, filtered by `?filter=` if that is given.
@@ -261,7 +259,7 @@ class StateFamily(Endpoints):
             request, query, lambda rows, result: self._rows_response(request, rows, result, to_json, kind, is_kept=True)
         )
 
-    async def _list_of(
+    async def _list_of[RowT](
         self,
         request: ApiRequest,
         query: ReadQuery[tuple[RowT, ...]],
@@ -271,7 +269,7 @@ class StateFamily(Endpoints):
         """Run a state query and respond with its rows. See `_rows_response` for `to_json` and `kind`."""
         return await await_response(self._rows_response(request, *await self._read(request, query), to_json, kind))
 
-    def _rows_response(
+    def _rows_response[RowT](
         self,
         request: ApiRequest,
         rows: Sequence[RowT],
@@ -317,7 +315,7 @@ class StateFamily(Endpoints):
             response.large = body
         return self._given.keep(rows, response) if is_kept else response
 
-    def _response(self, value: ValueT, result: ReadResult, to_json: Callable[[ValueT], object]) -> ApiResponse:
+    def _response[ValueT](self, value: ValueT, result: ReadResult, to_json: Callable[[ValueT], object]) -> ApiResponse:
         """Convert the query result `value` with the function `to_json`, and return it as JSON with X-Consul-* headers.
 
         The encoded body is reused if it is cached for the same object. `to_json` is not part of the cache key, so

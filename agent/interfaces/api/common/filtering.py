@@ -9,7 +9,6 @@ from typing import Literal
 
 from agent.common.http.messages import ApiRequest
 from agent.interfaces.api.common.json_forms import JsonObject
-from agent.interfaces.api.common.response_types import RowT
 from mesh.errors import InvalidRequest, Refused
 from mesh.state.filter import FieldTree, Filter
 
@@ -123,7 +122,7 @@ _SELECTABLE: dict[RowKind, FieldTree | None] = {
 }
 
 
-def filter_rows(request: ApiRequest, rows: Sequence[RowT], kind: RowKind) -> list[RowT]:
+def filter_rows[RowT: Mapping[str, object]](request: ApiRequest, rows: Sequence[RowT], kind: RowKind) -> list[RowT]:
     """Return the items of `rows` that match the request's `?filter=` expression, or all items if there is no filter.
 
     `kind` is the type of the items, which determines the fields that the filter may use. Raise Refused for an invalid
@@ -133,7 +132,9 @@ def filter_rows(request: ApiRequest, rows: Sequence[RowT], kind: RowKind) -> lis
     return [row for row in rows if wanted(row)]
 
 
-def filtered_map(request: ApiRequest, rows: Mapping[str, RowT], kind: RowKind) -> dict[str, RowT]:
+def filtered_map[RowT: Mapping[str, object]](
+    request: ApiRequest, rows: Mapping[str, RowT], kind: RowKind
+) -> dict[str, RowT]:
     """Return the items of a mapping whose values match `?filter=`, or all items if there is no filter."""
     wanted = matcher(request, kind)
     return {name: row for name, row in rows.items() if wanted(row)}

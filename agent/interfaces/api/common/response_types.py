@@ -4,14 +4,12 @@
 """
 
 from collections.abc import Mapping
-from typing import Annotated, Literal, NotRequired, TypedDict, TypeVar, cast
+from typing import Annotated, Literal, NotRequired, TypedDict, cast
 
 from msgspec import Meta
 
 from mesh.health import AggregatedStatus
 from mesh.model.check import CheckStatus
-
-RowT = TypeVar("RowT", bound=Mapping[str, object])
 
 Nanoseconds = Annotated[int, Meta(description="nanoseconds")]
 Duration = Annotated[str, Meta(description="duration, such as 10s")]
@@ -20,7 +18,7 @@ Base64 = Annotated[bytes, Meta(description="base64")]
 Pem = Annotated[str, Meta(description="PEM")]
 
 
-def omit_empty(row: RowT, kind: type[RowT]) -> RowT:
+def omit_empty[RowT: Mapping[str, object]](row: RowT, kind: type[RowT]) -> RowT:
     """Remove the empty optional fields from the dict `row`, like Go's `omitempty`, and return the same dict.
 
     `kind` is the TypedDict class of `row`. The optional fields are those that it marks as NotRequired.

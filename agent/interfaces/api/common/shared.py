@@ -1,16 +1,13 @@
 """A short-lived cache for results that many dashboard requests share."""
 
 from collections.abc import Awaitable, Callable
-from typing import Generic, TypeVar
 
 import trio
 
 KEPT_S = 5.0
 
-ValueT = TypeVar("ValueT")
 
-
-class Shared(Generic[ValueT]):
+class Shared[ValueT]:
     """A wrapper around an async function that caches the function's result for 5 seconds."""
 
     def __init__(self, ask: Callable[[], Awaitable[ValueT]]) -> None:

@@ -1,14 +1,12 @@
 """Request bodies that are declared as a Struct, because only Mesh's own processes send them."""
 
-from typing import Any, TypeVar
+from typing import Any
 
 import msgspec
 
 from agent.common.http.messages import ApiRequest
 from agent.common.parsing.strict_json import Fields
 from mesh.errors import InvalidRequest
-
-_BodyT = TypeVar("_BodyT", bound=msgspec.Struct)
 
 
 def struct_schema(kind: type) -> dict[str, Any]:
@@ -23,7 +21,7 @@ def struct_schema(kind: type) -> dict[str, Any]:
     return schema
 
 
-def struct_body(request: ApiRequest, kind: type[_BodyT], subject: str = "workload") -> _BodyT:
+def struct_body[BodyT: msgspec.Struct](request: ApiRequest, kind: type[BodyT], subject: str = "workload") -> BodyT:
     """Decode a request's body. Raises InvalidRequest or MalformedJson."""
     body = request.json()
     Fields(body, kind.__struct_encode_fields__)  # rejects unknown fields as the other routes do

@@ -5,11 +5,9 @@ import platform
 import socket
 from collections.abc import Callable
 from pathlib import Path
-from typing import Annotated, TypedDict, TypeVar
+from typing import Annotated, TypedDict
 
 import trio
-
-SectionT = TypeVar("SectionT")
 
 
 class Memory(TypedDict):
@@ -76,7 +74,7 @@ async def host_info(disk_path: str, *, now_s: float) -> HostFacts:
 def _gather(disk_path: str, now_s: float) -> HostFacts:
     errors: list[str] = []
 
-    def fact(name: str, read: Callable[[], SectionT]) -> SectionT | None:
+    def fact[SectionT](name: str, read: Callable[[], SectionT]) -> SectionT | None:
         try:
             return read()
         except (OSError, ValueError, LookupError) as error:

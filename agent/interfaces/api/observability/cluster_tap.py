@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable
 from functools import partial
-from typing import Never, TypeAlias
+from typing import Never
 
 import trio
 from msgspec.structs import replace
@@ -19,7 +19,7 @@ from mesh.proxy.tap import TapFilter, TapRecord, TapRequest
 
 INTERVAL_S = 0.5  # how often to poll all agents
 
-Gather: TypeAlias = Callable[[EdgesGatherCall], Awaitable[EdgesGathered]]
+type Gather = Callable[[EdgesGatherCall], Awaitable[EdgesGathered]]
 
 
 class ClusterTapApi(Endpoints):

@@ -27,7 +27,7 @@ from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.change import Journal
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, ConfigEntry
 from mesh.model.host_workloads import CRASH_CHECK_NAME, READY_CHECK_NAMES
-from mesh.model.query import GetAclMode, GetCatalogSummary, ListConfigEntries, QueryResultT, ReadOptions, ReadQuery
+from mesh.model.query import GetAclMode, GetCatalogSummary, ListConfigEntries, ReadOptions, ReadQuery
 from mesh.model.summary import FailingCheck, ServiceSummary
 from mesh.names import fold
 from mesh.proxyconfig.virtual import namespaces_in
@@ -164,7 +164,7 @@ class OverviewApi(StateFamily):
             self._compiled = (found, namespaces), config
         return config
 
-    async def _read_cached(self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> QueryResultT:
+    async def _read_cached[QueryResultT](self, request: ApiRequest, query: ReadQuery[QueryResultT]) -> QueryResultT:
         if self._cache is None:
             return (await self._backend(request).read(query, ReadOptions())).value
         result, _ = await self._cache.read(query, ReadOptions(), datacenter=self._datacenter, token=request.token)

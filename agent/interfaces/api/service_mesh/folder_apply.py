@@ -35,7 +35,7 @@ class FolderApply(NamedTuple):
     adopts: bool
 
     @classmethod
-    def of(cls, request: ApiRequest) -> "FolderApply":
+    def of(cls, request: ApiRequest) -> FolderApply:
         """Read the parameters. Raises InvalidRequest."""
         params = request.params
         found = cls(params.get("folder"), params.flag("prune"), params.flag("adopt"))

@@ -3,7 +3,7 @@
 import difflib
 import json
 from collections.abc import Sequence
-from typing import Final, Literal, TypeAlias
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -24,7 +24,7 @@ from mesh.state.applied_intentions import applied_intentions
 from mesh.state.migrations.resources import plain_entry
 from mesh.traffic.effective import Entries
 
-Change: TypeAlias = Literal["created", "changed", "unchanged", "deleted", "missing", "skipped"]
+type Change = Literal["created", "changed", "unchanged", "deleted", "missing", "skipped"]
 
 _STILL_AUDITED: Final = "stays in audit mode, which its own metadata sets; `mesh intention create -replace` ends that"
 _COMPUTED: Final = ("Hash", "CreateIndex", "ModifyIndex", "Precedence", "Type", "Legacy")  # prefixes of keys

@@ -2,7 +2,7 @@
 
 from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from functools import partial, wraps
-from typing import Annotated, Final, Literal, NotRequired, TypeAlias, TypedDict
+from typing import Annotated, Final, Literal, NotRequired, TypedDict
 
 from msgspec.structs import replace
 
@@ -81,9 +81,9 @@ from mesh.resources.document import Document, document_of
 from mesh.resources.ingress.schemas import INGRESS
 from mesh.traffic.effective import Entries
 
-_Notes: TypeAlias = Mapping[str, tuple[str, ...]]  # by the key or the display name of an entry
-_Changes: TypeAlias = list[tuple[Accepted, Change]]
-_Handler: TypeAlias = Callable[["ResourcesApi", ApiRequest], Awaitable[ApiResponse]]
+type _Notes = Mapping[str, tuple[str, ...]]  # by the key or the display name of an entry
+type _Changes = list[tuple[Accepted, Change]]
+type _Handler = Callable[["ResourcesApi", ApiRequest], Awaitable[ApiResponse]]
 
 TEAM_BYTES_MAX = 64 * 1024  # of a body without mesh:write, whose permissions are known only once it is parsed
 
@@ -199,7 +199,7 @@ def _rejects_as_apply(handler: _Handler) -> _Handler:
     """Make a handler that examines manifests respond with 400 to those that exceed a limit, as applying them does."""
 
     @wraps(handler)
-    async def rejecting(routes: "ResourcesApi", request: ApiRequest) -> ApiResponse:
+    async def rejecting(routes: ResourcesApi, request: ApiRequest) -> ApiResponse:
         try:
             return await handler(routes, request)
         except Refused as error:

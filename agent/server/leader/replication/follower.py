@@ -5,7 +5,7 @@ import math
 import random
 from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
-from typing import Final, NamedTuple, TypeVar
+from typing import Final, NamedTuple
 
 import trio
 from msgspec.structs import replace
@@ -40,8 +40,6 @@ COMPARISON_S: Final = 60.0
 HEARTBEAT_SLACK_S: Final = 1.0  # a heartbeat may be this late before it counts as lag
 _THREADS: Final = ThreadLimit(1)
 
-ResultT = TypeVar("ResultT")
-
 
 class Preview(NamedTuple):
     """A copy of the entries after replication, its differences from those in effect, and the primary's default."""
@@ -51,7 +49,7 @@ class Preview(NamedTuple):
     intention_default: IntentionAction
 
 
-async def in_thread(compute: Callable[[], ResultT]) -> ResultT:
+async def in_thread[ResultT](compute: Callable[[], ResultT]) -> ResultT:
     """Run a comparison of entries without blocking the event loop."""
     return await _THREADS.run(compute)
 

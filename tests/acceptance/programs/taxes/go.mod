@@ -1,6 +1,6 @@
 module taxes
 
-go 1.24
+go 1.27.0
 
 require github.com/hashicorp/consul/api v1.31.2
 

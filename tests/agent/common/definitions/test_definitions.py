@@ -284,6 +284,6 @@ def test_any_body_is_a_definition_or_one_of_two_errors(body: dict[str, object]) 
     for read in (service_definition, check_definition):
         try:
             value = read(decode(json.dumps(body).encode()))
-        except (MalformedJson, InvalidRequest):
+        except MalformedJson, InvalidRequest:
             continue
         assert msgspec.convert(msgspec.to_builtins(value), type(value)) == value

@@ -288,7 +288,7 @@ def effect(kind, keys, leaf):
     try:
         with collect_warnings(lenient=False) as notices:
             entry = checked_config_entry(first)
-    except (MeshError, MalformedJson):
+    except MeshError, MalformedJson:
         return "rejected"
     if any(key in notice for notice in notices for key in (*keys, kind) if isinstance(key, str)):
         return "notice"

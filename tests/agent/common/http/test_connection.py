@@ -484,7 +484,7 @@ def run_bytes(pieces: list[bytes]) -> bytes:
                     for piece in pieces:
                         await client.stream.send_all(piece)
                     await client.stream.send_eof()
-                except (trio.BrokenResourceError, trio.ClosedResourceError):
+                except trio.BrokenResourceError, trio.ClosedResourceError:
                     return  # the server had enough
 
             async with trio.open_nursery() as nursery:

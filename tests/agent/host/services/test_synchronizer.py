@@ -371,7 +371,7 @@ async def test_a_new_service_is_synced_with_its_token_soon_after_that_is_authori
         token: str | None = None
         is_granted = False
 
-        def on_behalf(self, token: str) -> "Judging":
+        def on_behalf(self, token: str) -> Judging:
             found = copy(self)
             found.token = token
             return found

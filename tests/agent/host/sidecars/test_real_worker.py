@@ -64,7 +64,7 @@ async def test_traffic_between_two_services_and_a_deny_with_a_real_worker(tmp_pa
             async with await trio.open_tcp_stream(address, 9191) as stream:
                 await stream.send_all(b"hello")
                 return await stream.receive_some(100)
-        except (OSError, trio.BrokenResourceError):
+        except OSError, trio.BrokenResourceError:
             return b""
 
     async def ask_directly(host: str, context: ssl.SSLContext) -> bytes:

@@ -473,7 +473,7 @@ async def test_a_config_entry_is_either_rejected_or_served(kind):
         try:
             entry = checked_config_entry({"Kind": kind, "Name": name, **body})
             await check_chains(backend, (kind, name), entry, datacenter="dc1")
-        except (MalformedJson, Refused):
+        except MalformedJson, Refused:
             continue
         accepted.append(body)
         entries = {(http.kind, http.name): http, (kind, name): entry}

@@ -126,7 +126,7 @@ def test_only_changed_services_are_rendered_again():
         return list(virtual.render(services, upstreams, (), entries, HERE, {}, []))
 
     first = render(api=api, db=db)
-    assert all(map(operator.is_, render(api=api, db=db), first))
+    assert all(map(operator.is_, render(api=api, db=db), first, strict=False))
     changed = UpstreamInputs(db.chain, {"db": (instance("db", 1, directly=True), instance("db", 2))})
     second = render(api=api, db=changed)
     assert second[0] is first[0]

@@ -76,7 +76,7 @@ class Server:
         await all_blocked()
 
     @asynccontextmanager
-    async def running(self, *, leads: bool = True) -> AsyncIterator["Server"]:
+    async def running(self, *, leads: bool = True) -> AsyncIterator[Server]:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.backups.run)
             await self.lead(leads=leads)

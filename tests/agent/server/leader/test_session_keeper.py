@@ -110,13 +110,13 @@ async def test_a_lock_has_one_owner_at_a_time_while_leaders_change():
                         await trio.sleep(0)
                         turns += 1
                         inside.remove(session_id)
-                except (OutcomeUnknown, NoLeader, Unreachable):
+                except OutcomeUnknown, NoLeader, Unreachable:
                     pass  # it may have the lock: it gives it back without having used it
                 while True:
                     try:
                         await client.backend.apply(KvUnlock("k", session_id))
                         break
-                    except (OutcomeUnknown, NoLeader, Unreachable):
+                    except OutcomeUnknown, NoLeader, Unreachable:
                         await trio.sleep(0.01)
 
         with trio.fail_after(60):

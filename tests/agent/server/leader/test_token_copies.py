@@ -85,7 +85,7 @@ async def may_write(agent: Running, secret: str, datacenter: str) -> bool:
     backend = agent.backend.on_behalf(secret).in_datacenter(datacenter)
     try:
         return isinstance(await backend.apply(KvSet("app/k")), Applied)
-    except (PermissionDenied, UnknownToken):
+    except PermissionDenied, UnknownToken:
         return False
 
 

@@ -1,7 +1,7 @@
 // Only a module below cert-manager's path may import its webhook, which is internal.
 module github.com/cert-manager/cert-manager/mesh-test
 
-go 1.26.0
+go 1.27.0
 
 require (
 	github.com/cert-manager/cert-manager v1.21.3
