@@ -74,7 +74,7 @@ descriptors:  ## Regenerate the protobuf types of Envoy's API
 
 lock:  ## Lock the development dependencies (ARGS=--upgrade takes the newest versions)
 	@.ci/install uv
-	.tools/bin/uv pip compile --quiet --native-tls --universal --python-version 3.15 --no-annotate --custom-compile-command 'make lock' \
+	.tools/bin/uv pip compile --quiet --system-certs --universal --python-version 3.15 --no-annotate --custom-compile-command 'make lock' \
 		--all-extras --group dev --group advice --group applications --group browser --group coverage --group docs --group tools pyproject.toml --output-file packaging/constraints.txt $(ARGS)
 
 clean:  ## Remove what the targets installed or built in this folder

@@ -58,7 +58,7 @@ def conda_install(prefix: Path, *arguments: str) -> list[dict]:
 
 def pip_install(site: Path, *arguments: str) -> None:
     run(
-        *("uv", "pip", "install", "--quiet", "--native-tls", "--link-mode=copy", "--only-binary=:all:"),
+        *("uv", "pip", "install", "--quiet", "--system-certs", "--link-mode=copy", "--only-binary=:all:"),
         *("--python", sys.executable, f"--python-platform={platform.machine()}-manylinux_2_28"),
         *("--constraint", LOCK, "--target", site, *arguments),
     )
