@@ -66,7 +66,8 @@ class Inventory:
             self._components[name].setdefault("components", []).extend(parts)
 
     def add_conda(self, record: dict, inside: str = "") -> None:
-        source = Path(record["extracted_package_dir"], "info/licenses")
+        folder = "share/licenses" if record["name"] == "libgcc" else "info/licenses"
+        source = Path(record["extracted_package_dir"], folder)
         registry, version = ("generic", "") if inside else ("conda", record["version"])
         self._add(component(registry, record["name"], version, record["license"]), source, source.rglob("*"), inside)
 
