@@ -110,7 +110,7 @@ def unpack_archive(file: IO[bytes], state: IO[bytes]) -> bytes:
     small: dict[str, bytes] = {}
     digest = hashlib.sha256()
     try:
-        with gzip.GzipFile(fileobj=file) as plain:
+        with gzip.GzipFile(fileobj=file, mode="rb") as plain:
             with tarfile.open(fileobj=plain, mode="r|") as tar:
                 for member in tar:
                     content = tar.extractfile(member)

@@ -76,7 +76,7 @@ async def test_a_sidecar_is_listed_with_its_proxy(agent: Agent) -> None:
         ("service/register", {"Name": "a", "Bogus": 1}, 'Request decode failed: json: unknown field "Bogus"'),
         ("service/register", b"{", "Request decode failed: "),
         ("service/register", b"", "Request decode failed: EOF"),
-        ("service/register", b"[" * 20_000, "Request decode failed: nested deeper than 64 levels"),
+        ("service/register", b"[" * 20_000 + b"]" * 20_000, "Request decode failed: nested deeper than 64 levels"),
         ("service/register", b"[" * 100_000, "Request decode failed: more than 25000 values"),
         ("service/register", b'{"Name":"a","Name":"b"}', 'Request decode failed: duplicate key "Name"'),
         ("service/register", b'{"Name":"a","name":"b"}', "Request decode failed: json: field Name is given twice"),
