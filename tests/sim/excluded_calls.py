@@ -81,6 +81,7 @@ class Host(Instance):
     is_silent: bool = False  # in the catalog
     unnoticed_until: float = 0.0  # of its agent's stop
     excluded_at: float = NEVER
+    withdrawn_at: float = NEVER  # by its role or its maintenance, which panic mode respects
     presence: AgentPresence = field(default_factory=AgentPresence)
     confirmer: Confirmer | None = None
 
@@ -122,7 +123,7 @@ class ConditionalWorker(Worker):
     def _send(self, call, endpoint):
         world, host = self.world, endpoint.instance
         config = self._config.endpoints[endpoint.number]
-        is_unsure = (self._config.is_outdated or not world.caller_has_agent) and endpoint.health.eligible
+        is_unsure = (self._config.is_outdated or not world.caller_has_agent) and config.rank != "failing"
         condition = config.condition if config.is_guess or is_unsure else ""
         if condition and host.fault != "power" and not world.confirms(host, condition):
             world.after(host.rtt_s, self._undelivered, call, endpoint)
@@ -173,7 +174,7 @@ class Cluster(World):
         self.delivered += 1
         if self.now <= max(host.excluded_at + self.interval_s + SYNC_S, host.unnoticed_until, self.unnoticed_until):
             return
-        is_withdrawn = host.truth.in_maintenance or (SELECTIONS[self.selection] and host.truth.role != "primary")
+        is_withdrawn = self.now > host.withdrawn_at + self.interval_s + SYNC_S
         has_updates = self.has_server and self.caller_has_agent
         if host.is_envoy and config.rank == "healthy" and not has_updates:
             return
@@ -186,7 +187,9 @@ class Cluster(World):
         if host.kind == "port" and host.fault != "power":
             host.fault = "" if truth.passes else "app_down"
         lacks_role = SELECTIONS[self.selection] and truth.role != "primary"
-        is_excluded = truth.in_maintenance or lacks_role or not (truth.passes or host.kind == "healthcheck")
+        is_withdrawn = truth.in_maintenance or lacks_role
+        is_excluded = is_withdrawn or not (truth.passes or host.kind == "healthcheck")
+        host.withdrawn_at = min(host.withdrawn_at, self.now) if is_withdrawn else NEVER
         host.excluded_at = min(host.excluded_at, self.now) if is_excluded else NEVER
 
     # ---- events

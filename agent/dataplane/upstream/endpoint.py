@@ -194,7 +194,9 @@ class Endpoint:
     def condition(self) -> str:
         """Return the condition for a call now, or "" if the endpoint's health is known. Panic mode needs none."""
         target = self.target
-        if self.is_guess or ((target.always_confirms or target.reactor.agent.is_down) and self.health.eligible):
+        if self.is_guess or (
+            (target.always_confirms or target.reactor.agent.is_down) and self.config.rank != "failing"
+        ):
             return self.config.condition
         return ""
 

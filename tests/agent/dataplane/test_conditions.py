@@ -15,6 +15,7 @@ from mesh.proxy.sidecar_config import (
     TargetConfig,
     WorkerConfig,
 )
+from mesh.traffic.policy import Probation
 from tests.support.host.loopback import loopback_address
 from tests.support.peers import http2_peers
 from tests.support.peers.socket_peers import TIMEOUT_S, Application, Peer, get
@@ -165,6 +166,15 @@ def test_an_instance_declines_the_calls_for_a_role_that_it_has_lost(instances_of
         instance = {"condition": condition}, OwnHealth(passes=True, tags=tags, metadata=(("mode", mode),))
         mesh.apply(instance, is_outdated=True)
         assert mesh.call(kind) == (expected(kind, b"old") if passes else b"")
+
+
+def test_an_ejected_instance_that_is_tried_anyway_gets_the_condition(instances_of):
+    mesh = instances_of("http")
+    (application,) = mesh.start("http", "old")
+    failing = {"condition": CHECKS_PASS}, OwnHealth(passes=False)
+    mesh.apply(failing, is_outdated=True, probation=Probation())
+    assert [mesh.call("http") for _ in range(20)] == [b""] * 20
+    assert not application.sources
 
 
 def test_the_application_never_sees_the_condition(instances_of):
