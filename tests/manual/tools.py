@@ -13,6 +13,8 @@ import sys
 from contextlib import suppress
 from pathlib import Path
 
+from agent.system.syscalls import pidfd_open, pidfd_send_signal
+
 PID_FILE = Path("/var/lib/mesh.pid")
 LOG = Path("/var/log/mesh.journal")
 LOGS_DIRECTORY = Path("/var/log/mesh")
@@ -24,8 +26,8 @@ TIMEOUT_STOP_S = 20
 def _signal(number: int, *, wait_s: float = 0) -> bool:
     """Send a signal to the agent, but not to its workers. Return True if the agent still runs after `wait_s`."""
     with suppress(FileNotFoundError, ProcessLookupError):
-        process = os.pidfd_open(int(PID_FILE.read_text()))
-        signal.pidfd_send_signal(process, number)
+        process = pidfd_open(int(PID_FILE.read_text()))
+        pidfd_send_signal(process, number)
         return not select.select([process], [], [], wait_s)[0]
     return False
 
@@ -49,7 +51,7 @@ def _start(*, wait: bool) -> None:
             start_new_session=True,
         )
         PID_FILE.write_text(str(agent.pid))
-        ended = os.pidfd_open(agent.pid)
+        ended = pidfd_open(agent.pid)
         while wait:
             if select.select([notifications, ended], [], [], TIMEOUT_START_S)[0] != [notifications]:
                 sys.exit(f"Job for mesh.service failed.\n{LOG.read_text()[-3000:]}")

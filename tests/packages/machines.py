@@ -34,7 +34,12 @@ DEADLINE_S = 600.0
 DATA_DISK = "/mnt/data"
 _ENVIRONMENT = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin", "HOME=/root", "LANG=C.UTF-8")
 _CGROUPS = Path("/sys/fs/cgroup")
-SOURCES = {ROOT: "/opt/sources", Path(sysconfig.get_path("purelib")): "/opt/dependencies"}  # not in DEBIAN_ROOT
+DEPENDENCIES, PYTHON = "/opt/dependencies", "/opt/python"  # Debian's own Python is too old for the sources
+SOURCES = {  # not in DEBIAN_ROOT
+    ROOT: "/opt/sources",
+    Path(sysconfig.get_path("purelib")): DEPENDENCIES,
+    Path(sys.base_prefix).resolve(): PYTHON,
+}
 # The arguments are the lower layer, the work folder and the network namespace, and then the command. It exits with 133
 # for a reboot, which the namespace and the engines' folders outlive. While the pipe `power` exists, the host stays off.
 _BOOT = """mount -t overlay overlay -o "lowerdir=$1,upperdir=$2/upper,workdir=$2/work,volatile" "$2/root"

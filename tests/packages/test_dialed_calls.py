@@ -6,12 +6,13 @@ from urllib.parse import quote
 
 import pytest
 
+from tests.packages import machines
 from tests.packages.machines import ROOT, SMOKE_ROOT, mounted
 from tests.packages.workload_hosts import workload_hosts, write
 
 pytestmark = pytest.mark.turn(2, of=3)
 
-PYTHON = "env PYTHONPATH=/opt/dependencies python3"
+PYTHON = f"env PYTHONPATH={machines.DEPENDENCIES} {machines.PYTHON}/bin/python3"
 PROMETHEUS = mounted(ROOT / ".tools/prometheus/bin/prometheus")
 PORTS = {"api": (8001, 8002), "rpc": (9001, 9002)}  # the first instance of each is broken
 CALLS = 200  # to each instance

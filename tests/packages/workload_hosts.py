@@ -14,14 +14,15 @@ import shutil
 import signal
 import subprocess
 import sys
+import sysconfig
 import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from pathlib import Path
 
 from agent.upgrade.change import RELEASE
-from tests.packages.machines import ROOT, SOURCES, WORKLOADS_ROOT, Machine, machines
-from tests.tools.record_release import RELEASES, checkout, run_in_release
+from tests.packages.machines import DEPENDENCIES, PYTHON, ROOT, SOURCES, WORKLOADS_ROOT, Machine, machines
+from tests.tools.record_release import RELEASES, checkout
 
 INSTALL = "dpkg --install /packages/mesh_*.deb"  # also an upgrade, to the same version
 PREVIOUS_RELEASE = RELEASES[-1]  # the only one from which a running agent upgrades
@@ -77,33 +78,33 @@ def write_unit(host, name, settings):
     host.require("systemctl daemon-reload")
 
 
-def _build_from_sources(folder: Path) -> None:
+def _build_from_sources(folder: Path, root: Path = ROOT, on_hosts: str = SOURCES[ROOT]) -> None:
+    """Build a deb that runs the checkout `root`, which the hosts find at `on_hosts`."""
     tree = folder / "tree"
-    site = tree / "lib/python3.11/site-packages"
+    site = tree / f"lib/python{sysconfig.get_python_version()}/site-packages"
     site.mkdir(parents=True)
-    (site / "sources.pth").write_text("\n".join(SOURCES.values()))
-    (tree / "pyvenv.cfg").write_text("home = /usr/bin\n")
+    (site / "sources.pth").write_text(f"{on_hosts}\n{DEPENDENCIES}")
+    (tree / "pyvenv.cfg").write_text(f"home = {PYTHON}/bin\n")
     (tree / "VERSION").write_text("0.0.0\n")
     (tree / "bin").mkdir()
-    (tree / "bin/python3").symlink_to("/usr/bin/python3")
-    shutil.copy(ROOT / "packaging/files/mesh", tree / "bin")
-    for source in ROOT.glob("agent/integrations/workloads/*.c"):
+    (tree / "bin/python3").symlink_to(f"{PYTHON}/bin/python3")
+    shutil.copy(root / "packaging/files/mesh", tree / "bin")
+    for source in root.glob("agent/integrations/workloads/*.c"):
         subprocess.run(["gcc", "-Os", "-static", "-o", tree / f"bin/mesh-{source.stem}", source], check=True)
     for package in ("agent", "mesh"):  # the hosts cannot write bytecode
-        compileall.compile_dir(ROOT / package, quiet=1)
+        compileall.compile_dir(root / package, quiet=1)
     environment = os.environ | {"PATH": f"{ROOT}/.tools/bin:{os.environ['PATH']}"}
-    build = [sys.executable, ROOT / "packaging/build_packages.py", "--format=deb", tree, folder]
+    build = [sys.executable, root / "packaging/build_packages.py", "--format=deb", tree, folder]
     subprocess.run(build, env=environment, check=True)
 
 
 def install_release(machine: Machine, commit: str) -> None:
-    """Install the deb that a release's own `_build_from_sources` builds."""
+    """Install a deb that runs a release's sources, with that release's scripts and units."""
     folder = Path(f"/proc/{machine.init_pid}/root/opt/released")
     shutil.rmtree(folder, ignore_errors=True)
     shutil.copytree(checkout(commit), folder, symlinks=True)
     with tempfile.TemporaryDirectory() as built:
-        script = "from tests.packages import workload_hosts as it; it.SOURCES[it.ROOT] = '/opt/released'"
-        run_in_release(commit, f"{script}; it._build_from_sources(it.Path({built!r}))")
+        _build_from_sources(Path(built), checkout(commit), "/opt/released")
         shutil.copy(*Path(built).glob("*.deb"), folder)
     machine.require("dpkg --install /opt/released/*.deb")
 
