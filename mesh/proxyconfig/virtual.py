@@ -204,11 +204,8 @@ class VirtualListeners:
                     sources += (here.egress, *known.registered.values())
                 if not all(map(is_local, known.instances)):
                     sources += (here.remotes.clusters, here.remotes.gateway_rows, here.gateway_mode)
-                if (
-                    rendered is None
-                    or len(before) != len(sources)
-                    or not all(map(operator.is_, before, sources, strict=False))
-                ):
+                is_current = len(before) == len(sources) and all(map(operator.is_, before, sources, strict=True))
+                if rendered is None or not is_current:
                     rendered = _render(service, upstream or implied_upstream(name), known, chain, entries, here)
                     if upstream is None and _is_imported(service) and not any(known.instances.values()):
                         rendered = rendered._replace(warnings=())  # peers also export services only for discovery

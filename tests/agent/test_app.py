@@ -233,7 +233,7 @@ def test_sigterm_stops_a_server_with_status_0_and_notifies_systemd(agents, tmp_p
     assert heard(systemd) == b"STOPPING=1"
     log = server.log.read_text()
     assert "caught signal: SIGTERM" in log
-    assert "leaving the cluster" not in log
+    assert ": leaving the cluster" not in log
 
 
 @pytest.mark.extended

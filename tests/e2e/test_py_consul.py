@@ -173,7 +173,7 @@ def test_config_entries_and_discovery_chains_work(client):
     assert client.config.get("service-defaults", "shop") is None
 
 
-def test_intentions_and_the_ca_work(client, local):
+def test_intentions_and_the_ca_work(client, local, cluster):
     rules = client.connect.intentions
     assert rules.upsert("web", "db", action="deny", description="no") is True
     assert rules.read("web", "db")["Action"] == "deny"
@@ -186,7 +186,10 @@ def test_intentions_and_the_ca_work(client, local):
     assert roots["TrustDomain"] in leaf["ServiceURI"]
     assert rules.delete("web", "db") is True
     configuration = client.connect.ca.configuration()
-    assert client.connect.ca.update_configuration("consul", configuration["Config"]) is True
+    with pytest.raises(consul.ACLPermissionDenied, match="needs the API of a server"):
+        local.connect.ca.update_configuration("consul", configuration["Config"])
+    server = consul.Consul(host=cluster.servers[0].address, port=cluster.servers[0].http)
+    assert server.connect.ca.update_configuration("consul", configuration["Config"]) is True
 
 
 def test_prepared_queries_work(client):

@@ -17,7 +17,7 @@ async def closed(*agents) -> None:
 
 
 async def test_servers_that_are_referred_to_each_other_by_a_stale_member_still_found_a_cluster():
-    async with world(expect=1) as old, world(expect=2) as new:
+    async with world(expect=1, closes=True) as old, world(expect=2, closes=True) as new:
         server, first = await old.start_server("old"), await new.start_server("s1")
         await closed(server)
         server.cluster.applicant._referral = lambda: (f"127.0.0.1:{first.cluster.rpc_port}",)
@@ -28,7 +28,7 @@ async def test_servers_that_are_referred_to_each_other_by_a_stale_member_still_f
 
 
 async def test_a_client_on_the_same_machine_follows_a_rebuilt_server_that_has_the_same_key():
-    async with world(expect=1) as cluster:
+    async with world(expect=1, closes=True) as cluster:
         server = await cluster.start_server("s1", gossip_key=OWN_KEY)
         client = await cluster.start_client("c1", gossip_key=OWN_KEY)
         await closed(server, client)
@@ -42,7 +42,7 @@ async def test_a_client_on_the_same_machine_follows_a_rebuilt_server_that_has_th
 
 
 async def test_a_running_cluster_keeps_a_client_that_is_told_to_join_another():
-    async with world(expect=1) as own, world(expect=1) as other:
+    async with world(expect=1, closes=True) as own, world(expect=1, closes=True) as other:
         server, client = await own.start_server("s1"), await own.start_client("c1")
         foreign = await other.start_server("s2")
         await closed(server, client, foreign)
@@ -54,7 +54,7 @@ async def test_a_running_cluster_keeps_a_client_that_is_told_to_join_another():
 
 
 async def test_a_server_without_its_certificate_returns_although_the_quorum_needs_it(tmp_path):
-    async with world(expect=2) as cluster:
+    async with world(expect=2, closes=True) as cluster:
         first, second = await cluster.start_server("s1"), await cluster.start_server("s2", tmp_path)
         await closed(first, second)
         await until(lambda: first.cluster.store.cluster_id in (tmp_path / "raft/origin.json").read_text())
@@ -65,7 +65,7 @@ async def test_a_server_without_its_certificate_returns_although_the_quorum_need
 
 
 async def test_a_client_with_the_operators_key_does_not_move_to_a_cluster_without_it():
-    async with world(expect=1) as own, world(expect=1) as other:
+    async with world(expect=1, closes=True) as own, world(expect=1, closes=True) as other:
         server = await own.start_server("s1", gossip_key=OWN_KEY)
         client, foreign = await own.start_client("c1", gossip_key=OWN_KEY), await other.start_server("s2")
         await closed(server, client, foreign)

@@ -79,9 +79,16 @@ class Running:
 
 
 class World:
-    """The agents of one test."""
+    """The agents of one test.
 
-    def __init__(self, nursery: trio.Nursery, expect: int, gossip: GossipConfig = TEST) -> None:
+    A cluster closes during its first second, in which these tests already kill agents and send raw calls. It therefore
+    stays open, unless a test of admission sets `closes`.
+    """
+
+    def __init__(
+        self, nursery: trio.Nursery, expect: int, gossip: GossipConfig = TEST, *, closes: bool = False
+    ) -> None:
+        self._closes = closes
         self._gossip = gossip
         self._nursery = nursery
         self._expect = expect
@@ -116,7 +123,7 @@ class World:
             ports=Ports(serf_lan=0, serf_wan=wan_port, server=rpc_port, grpc_tls=peering_port),
             performance=Performance(),
             autopilot=AutopilotConfig(server_stabilization_time_s=0.0),
-            **settings,
+            **{"open_admission": not self._closes} | settings,
         )
         runtime = ShiftedRuntime(lambda: self.clock_shifts_s.get(name, 0.0))
         cluster = await open_server(
@@ -198,9 +205,9 @@ class World:
 
 
 @asynccontextmanager
-async def world(expect: int = 3, gossip: GossipConfig = TEST) -> AsyncIterator[World]:
+async def world(expect: int = 3, gossip: GossipConfig = TEST, *, closes: bool = False) -> AsyncIterator[World]:
     async with trio.open_nursery() as nursery:
-        yield World(nursery, expect, gossip)
+        yield World(nursery, expect, gossip, closes=closes)
         nursery.cancel_scope.cancel()
 
 

@@ -293,10 +293,10 @@ async def test_a_new_server_does_not_vote_before_it_is_admitted(monkeypatch):
 
 async def test_two_clusters_that_meet_do_not_merge(caplog):
     async with world(expect=1) as cluster:
-        first = await cluster.start_server("s1", open_admission=True)
+        first = await cluster.start_server("s1")
         await until(lambda: first.cluster.store.cluster_id)
         cluster.agents.clear()
-        second = await cluster.start_server("s2", open_admission=True)
+        second = await cluster.start_server("s2")
         await until(lambda: second.cluster.store.cluster_id)
         await second.cluster.gossip.join(["{}:{}".format(*first.cluster.gossip.address)])
         await until(lambda: "belongs to another cluster" in caplog.text)

@@ -295,7 +295,7 @@ def test_writes_to_deleted_files_are_not_acknowledged(tmp_path: Path, lost: str)
 @pytest.mark.interop
 @needs_success("strace true", "strace")
 def test_failed_fsync_is_never_retried(tmp_path: Path) -> None:
-    """strace makes one fdatasync fail with EIO; the write reports it, and no sync of that file follows."""
+    """strace makes one sync fail with EIO; the write reports it, and no sync of that file follows."""
     code = (
         "import sys; from pathlib import Path; from test_store import *\n"
         f"s = SqliteRaftStore(Path({str(tmp_path / 'raft')!r})); s.load()\n"
@@ -308,7 +308,7 @@ def test_failed_fsync_is_never_retried(tmp_path: Path) -> None:
     )
     environment = {**os.environ, "PYTHONPATH": os.pathsep.join([str(Path(__file__).parent), *sys.path])}
     trace = tmp_path / "trace"
-    inject = ["-e", "trace=fsync,fdatasync", "-e", "inject=fdatasync:error=EIO:when=20", "-o", str(trace)]
+    inject = ["-e", "trace=fsync,fdatasync", "-e", "inject=fsync,fdatasync:error=EIO:when=20", "-o", str(trace)]
     done = subprocess.run(
         ["strace", "-f", *inject, sys.executable, "-c", code],
         env=environment,
