@@ -159,6 +159,10 @@ class CatalogReconciler:
                 return
         self._event_arrived.set()
 
+    def handle_restore(self) -> None:
+        """Stop waiting for gossip to list the catalog's nodes, whose health is now as old as the restored snapshot."""
+        self._settled_at = -math.inf
+
     async def run(self) -> None:
         """Update the catalog after each gossip event, and compare it with all members every minute, until cancelled."""
         self._pending.clear()  # left from an earlier term; the first full pass covers them
@@ -340,7 +344,7 @@ class CatalogReconciler:
         if existing is not None and node_id and existing.node.node_id not in ("", node_id):
             # Names are unique among live members, so the host that the catalog has under this name is gone.
             _LOG.warning("node %s rejoined with a new ID; removing its old ID %s", member.name, existing.node.node_id)
-            await self.deregister(member.name, "its name belongs to another host now")
+            await self._remove(member.name, "its name belongs to another host now")  # also the leader's, in a backup
             existing = None
         node = self._desired_node(member, None if existing is None else existing.node)
         service = self._server_service(member)
@@ -440,8 +444,10 @@ class CatalogReconciler:
 
     async def deregister(self, name: str, reason: str) -> None:
         """Remove a node with its services and checks. The leader never removes its own node; the next leader does."""
-        if fold(name) == fold(self._own_name):
-            return
+        if fold(name) != fold(self._own_name):
+            await self._remove(name, reason)
+
+    async def _remove(self, name: str, reason: str) -> None:
         if queries.run(self._store, GetNodeServices(name)).value is None:
             return
         _LOG.info("deregistering node %s: %s", name, reason)

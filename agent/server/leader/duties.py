@@ -124,8 +124,9 @@ class LeaderDuties:
         _LOG.info("cluster leadership acquired")
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._end_with_term, term, nursery.cancel_scope)
-            nursery.start_soon(self._end_with_restore, nursery.cancel_scope)
             await self._retry_until_done("committing the first entry of the term", self._raft.barrier)
+            # After the barrier, because a server that has just started replays the earlier restores in its log.
+            nursery.start_soon(self._end_with_restore, self._store.restored_index, nursery.cancel_scope)
             # Before all other writes, which rely on the level. Migrations recognize a new cluster by its missing CA.
             await self._retry_until_done("raising the log's format level", self._voters.begin_formats)
             nursery.start_soon(self._retry_until_done, "writing autopilot's settings", self._begin_autopilot)
@@ -160,15 +161,15 @@ class LeaderDuties:
             await self._leadership.changed()
         scope.cancel()
 
-    async def _end_with_restore(self, scope: trio.CancelScope) -> None:
+    async def _end_with_restore(self, restored_index: int, scope: trio.CancelScope) -> None:
         """Wait for a snapshot restore, then cancel `scope` so that the leader's background tasks start again.
 
         The restart is needed because the restored state may lack a CA, virtual IPs or nodes.
         """
-        restored = self._store.restored_index
-        while self._store.restored_index == restored:
+        while self._store.restored_index == restored_index:
             await self._watches.wait((EVERYTHING,), until=trio.current_time() + RESTORE_LOOK_S)
         _LOG.info("the state was restored from a snapshot: restarting the leader's duties")
+        self.catalog.handle_restore()
         scope.cancel()
 
     async def _begin_autopilot(self) -> None:

@@ -3,6 +3,7 @@
 import contextlib
 import dataclasses
 import math
+import zlib
 
 import pytest
 import trio
@@ -36,11 +37,22 @@ from mesh.model.acl import AclToken, GatewayScope
 from mesh.model.agent_tls import AgentKey, AgentTls
 from mesh.model.catalog import Node, Proxy, Service
 from mesh.model.check import Check
-from mesh.model.command import COMMAND_CODEC, AclSet, AgentKeySet, Deregister, KvDelete, KvSet, Register
+from mesh.model.command import (
+    COMMAND_CODEC,
+    AclSet,
+    AgentKeySet,
+    Deregister,
+    KvDelete,
+    KvSet,
+    Register,
+    RestoreChunk,
+    RestoreEnd,
+)
 from mesh.model.query import GetCaRoots, GetNodeServices, ListNodeChecks, ListNodes, ReadOptions
 from mesh.raft.messages import HeartbeatRequest, decode_message, encode_message
 from mesh.state import queries
 from mesh.state.fsm import Fsm
+from mesh.state.snapshot import capture
 from mesh.state.store import Store
 from tests.support.agents.clusters import RAFT, three_servers, until, world
 from tests.support.agents.gossip_agents import serving
@@ -645,6 +657,21 @@ async def test_a_node_that_gossip_does_not_know_is_critical_once_the_pool_is_kno
     catalog.members = (SERVER, member("c1", address="10.0.0.3"))
     await catalog.reconciler.reconcile_all()
     assert status() == "passing"
+
+
+async def test_a_restore_under_the_same_names_gives_the_leader_its_node_and_marks_lost_hosts(autojump_clock):
+    lost = Catalog(member("s1", node_id="former"), member("gone"))
+    await lost.reconciler.reconcile_all()
+    state = zlib.compress(b"".join(capture(lost.store, as_backup=True)()))
+    async with world(expect=1) as cluster:
+        server = await cluster.start_server("s1")
+        await until(lambda: serf_health(cluster, "s1"))
+        began_at = trio.current_time()
+        await server.write(RestoreChunk("restore", 0, state))
+        await server.write(RestoreEnd("restore", len(state)))
+        await until(lambda: serf_health(cluster, "gone") == ("critical", FAILED_OUTPUT))
+        assert trio.current_time() - began_at < SETTLED_S / 2
+        assert queries.run(server.cluster.store, GetNodeServices("s1")).value.node.node_id == "id-s1"
 
 
 async def test_the_leader_never_deregisters_itself():
