@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+INSTALLED_DATA_DIR = "/var/lib/mesh"  # of the agent that `mesh init` or `mesh join` sets up
+
 
 def has_systemd() -> bool:
     """Return whether systemd manages this host, as sd_booted(3) does."""

@@ -12,11 +12,11 @@ from typing import Final
 import click
 
 from agent.common.parsing.secret_files import read_secret
-from agent.system.init_system import has_systemd
+from agent.system.init_system import INSTALLED_DATA_DIR, has_systemd
 from mesh.errors import ConfigError
 
 CONFIG_DIR: Final = Path("/etc/mesh.d")
-DATA_DIR: Final = Path("/var/lib/mesh")
+DATA_DIR: Final = Path(INSTALLED_DATA_DIR)
 LOG_FILE: Final = Path("/var/log/mesh/agent.log")  # only without systemd
 UNIT: Final = Path("/etc/systemd/system/mesh.service")  # without the package, which creates CONFIG_DIR
 CREDENTIAL: Final = CONFIG_DIR / "operator/token"  # agents do not read subdirectories

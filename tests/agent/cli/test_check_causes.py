@@ -52,6 +52,7 @@ def own(**join: str) -> AgentSelf:
         (None, [], None, "cannot reach any server", "start the servers"),
         (own(), [server("s1")], "", "no server sets bootstrap_expect", "-bootstrap-expect"),
         (own(), [server("s1", expect="3")], "", "is 3, but only 1 joined", "start the other servers"),
+        (own(), [server("s1", expect="3")], "", "only 1 joined", "has lost its data, run `mesh join ADDRESS` here"),
         (own(), [server("s1", expect="3"), server("s2", expect="2")], "", "3 on s1, 2 on s2", "the same"),
         (own(), [server("s1", cid="c"), server("s2", FAILED, cid="c")], "", "quorum is lost", "agent on s2"),
         (
@@ -85,6 +86,18 @@ def test_only_voters_count_towards_the_quorum(voters, alive, cause, fix):
     (finding,) = check_connection(own(), members, "", raft)
     assert cause in finding.text
     assert fix in finding.fix
+
+
+def test_a_server_with_its_own_data_directory_is_recovered_by_hand():
+    last = Member("s1", ALIVE, server("s1", id="1", cid="c").tags, "fd00::1")
+    (finding,) = check_connection(AgentSelf({"DataDir": "/srv"}, {}), [last, server("s2", FAILED, cid="c")], "")
+    assert 'stop s1, write [{"id": "1", "address": "[fd00::1]:8300"}] to raft/peers.json' in finding.fix
+    assert "raft recover" not in finding.fix
+
+
+def test_a_wiped_server_does_not_take_its_former_peers_for_another_cluster():
+    wan_members = [server("s1.dc1", dc="dc1"), server("s2.dc1", dc="dc1", cid="a")]
+    assert not list(connection.check_datacenter_name([server("s1", dc="dc1")], wan_members))
 
 
 def test_a_server_without_data_is_no_voter_even_if_the_raft_configuration_is_unknown():

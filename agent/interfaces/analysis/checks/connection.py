@@ -1,5 +1,6 @@
 """Findings of `mesh check` about an agent's connection to its cluster: joining, the leader and subscriptions."""
 
+import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
@@ -8,9 +9,11 @@ import msgspec
 from agent.cluster.gossip.servers import CLUSTER_TAG, JOIN_TOKEN_ADVICE, REPLICA_TAG, SERVER_ROLE
 from agent.interfaces.analysis.checks.cluster import AgentSelf, Member, check_leader, list_names
 from agent.interfaces.analysis.checks.finding import Finding
+from agent.system.init_system import INSTALLED_DATA_DIR
 from mesh.causes import Cause
 from mesh.findings import kinds
 from mesh.findings.objects import node_refs
+from mesh.names import bracketed
 
 _ALIVE, _FAILED = 1, 4
 _REASONS_MAX: Final = 3  # of a join, which has one for each address
@@ -130,7 +133,9 @@ def check_connection(
     elif leader or not servers:
         yield check_leader(leader)
     else:
-        text, fix = _why_no_leader([one for one in servers if one.tags.get(REPLICA_TAG) != "1"], _voters(servers, raft))
+        candidates = [one for one in servers if one.tags.get(REPLICA_TAG) != "1"]
+        data_dir = own.debug_config.get("DataDir", INSTALLED_DATA_DIR) if own else INSTALLED_DATA_DIR
+        text, fix = _why_no_leader(candidates, _voters(servers, raft), is_installed=data_dir == INSTALLED_DATA_DIR)
         yield Finding.of(
             kinds.NO_LEADER, f"no leader, so writes fail: {text}", fix, *node_refs(_names(servers, _FAILED))
         )
@@ -155,10 +160,15 @@ def check_datacenter_name(members: Sequence[Member], wan_members: Sequence[Membe
     """Check that no other cluster in the WAN pool has this datacenter's name."""
     datacenters = {one.tags.get("dc") for one in members}
     clusters = {"", *(one.tags.get(CLUSTER_TAG, "") for one in members)}
+    if clusters == {""}:  # a server that has lost its data belongs to no cluster, and sees its former peers there
+        return
     namesakes = [one for one in wan_members if one.status == _ALIVE and one.tags.get("dc") in datacenters]
     if others := sorted(one.name for one in namesakes if one.tags.get(CLUSTER_TAG, "") not in clusters):
         text = f"another cluster has this datacenter's name, so remote calls may fail: {list_names(others)}"
-        fix = "stop the servers of one of the two clusters, and create it again with its own `datacenter`"
+        fix = (
+            "if a server has lost its data and founded the newer cluster, move its data directory elsewhere and start "
+            "it with a -retry-join to the older one; a separate cluster must be created with its own `datacenter`"
+        )
         yield Finding.of(kinds.DATACENTER_NAME_TAKEN, text, fix, *node_refs(others))
 
 
@@ -223,13 +233,21 @@ def _voters(servers: Sequence[Member], raft: Sequence[RaftServer]) -> list[Membe
     return [one for one in with_data if one.status in (_ALIVE, _FAILED)]
 
 
-def _recovery(survivors: Sequence[str]) -> str:
+def _recovery(survivors: Sequence[Member], *, is_installed: bool) -> str:
+    """Return the step after a lost quorum. `mesh operator raft recover` can restart only an installed agent."""
+    if not survivors:
+        return "restore a backup"
+    names = list_names(_names(survivors, _ALIVE))
     if len(survivors) > 1:
-        return f"stop {list_names(survivors)}, list them in raft/peers.json on each, and start them"
-    return f"run `mesh operator raft recover` on {survivors[0]}" if survivors else "restore a backup"
+        return f"stop {names}, list them in raft/peers.json on each, and start them"
+    if is_installed:
+        return f"run `mesh operator raft recover` on {names}"
+    tags = survivors[0].tags
+    peers = json.dumps([{"id": tags.get("id"), "address": f"{bracketed(survivors[0].addr)}:{tags.get('port')}"}])
+    return f"stop {names}, write {peers} to raft/peers.json in its data directory, and start it"
 
 
-def _why_no_leader(servers: Sequence[Member], voters: Sequence[Member]) -> tuple[str, str]:
+def _why_no_leader(servers: Sequence[Member], voters: Sequence[Member], *, is_installed: bool) -> tuple[str, str]:
     """Return the cause and the fix for a cluster without a leader, given its servers other than read replicas."""
     failed = _names(servers, _FAILED)
     if not any(one.tags.get(CLUSTER_TAG) for one in servers) and not (failed or voters):  # no server has Raft state
@@ -242,17 +260,22 @@ def _why_no_leader(servers: Sequence[Member], voters: Sequence[Member]) -> tuple
         count = next(iter(expected.values()))
         if count.isdecimal() and len(expected) < int(count):
             text = f"bootstrap_expect is {count}, but only {len(expected)} joined: {list_names(sorted(expected))}"
-            return text, f"start the other servers with -bootstrap-expect={count} and a -retry-join to these"
+            return text, (
+                f"in a new cluster, start the other servers with -bootstrap-expect={count} and a -retry-join to these; "
+                "if they already run and this host has lost its data, run `mesh join ADDRESS` here with one of them"
+            )
     alive, down = _names(voters, _ALIVE), sorted(one.name for one in voters if one.status != _ALIVE)
     if down and len(down) >= len(alive):
         text = f"quorum is lost, because {len(down)} of {len(voters)} voters are down: {list_names(down)}"
         if new := sorted({*_names(servers, _ALIVE)} - {*alive}):
             text += f"; {list_names(new)} cannot vote until a leader adds them"
-        return text, f"start the agent on {list_names(down)}; if that is impossible, {_recovery(alive)}"
+        recovery = _recovery([one for one in voters if one.status == _ALIVE], is_installed=is_installed)
+        return text, f"start the agent on {list_names(down)}; if that is impossible, {recovery}"
     text = f"the running servers ({list_names(_names(servers, _ALIVE))}) have not elected one"
+    recovery = "run `mesh operator raft recover` on the last one" if is_installed else "write raft/peers.json"
     return text, (
         "an election takes seconds; if this lasts, start missing servers and run `mesh check` on each. If most voters "
-        "are lost for good, run `mesh operator raft recover` on the last one"
+        f"are lost for good, {recovery}"
     )
 
 
