@@ -29,7 +29,7 @@ from agent.cluster.gossip.servers import CERTIFIED, JOIN_TOKEN_ADVICE, WAN_POOL,
 from agent.common.config import AgentConfig
 from agent.common.config.interfaces import place_of_peer
 from agent.common.rpc.calls import JoinCall, JoinResponse, RejoinCall, TrustCall
-from agent.common.rpc.pool import call_once
+from agent.common.rpc.pool import RpcPool, call_once
 from agent.common.rpc.port_tls import PortTls
 from agent.system.backoff import Backoff
 from agent.system.logs.repeats import OnceLog
@@ -72,6 +72,7 @@ class Applicant:
         *,
         gossip: GossipDriver,
         servers: ServerList,
+        pool: RpcPool,
         port: PortTls,
         certificate: AgentCertificate,
         encryption: GossipEncryption,
@@ -81,6 +82,7 @@ class Applicant:
         self._rng = rng
         self._gossip = gossip
         self._servers = servers
+        self._pool = pool
         self._port = port
         self._certificate = certificate
         self._encryption = encryption
@@ -99,6 +101,7 @@ class Applicant:
         gossip.resolve_key_mismatch = self._resolve_key_mismatch
         gossip.expects_other_keys = lambda: port.trust.has_generated_key
         port.subscribe(self._handle_change)
+        pool.foreign_server_found.add(self._log_replaced_servers)
 
     @property
     def has_found_cluster(self) -> bool:
@@ -111,7 +114,20 @@ class Applicant:
         if command := self._certificate.approval_command:
             text = "this agent has found its cluster, and joins by itself once it is approved"
             return Caused(text, Cause.NEEDS_APPROVAL, f"on a server, run: {command}")
-        return self._other_cluster
+        return self._other_cluster or self._replaced_servers()
+
+    def _replaced_servers(self) -> Caused:
+        """Return the problem of a client whose servers were all rebuilt, while gossip still lists them as alive."""
+        own = self._own_servers()
+        are_replaced = bool(own) and self._pool.foreign_servers.issuperset(own)
+        if self._config.server or not are_replaced or self._are_local(own):  # a client follows those by itself
+            return Caused("")
+        return self._other_cluster_problem(min(own))
+
+    def _log_replaced_servers(self) -> None:
+        if problem := self._replaced_servers():
+            text = f"{problem}; {problem.subject}"
+            self._once.log(text, logging.ERROR, "%s", text)
 
     def _handle_change(self) -> None:
         if own := self._own_servers():
@@ -294,7 +310,8 @@ class Applicant:
             await self._certificate.obtain(self._caller(server, port.without_certificate()))
             return await self._return_to(server, b"", is_member=was_member)
         if self._config.server or port.trust.needs_tokens or port.given.shown or not lead.may_move:
-            raise self._other_cluster_error(server)
+            problem = self._other_cluster = self._other_cluster_problem(server)
+            raise Refused(Caused(f"{problem}; {problem.subject}", Cause.OTHER_CLUSTER))
         former_id = port.trust.cluster_id
         await self._certificate.obtain(self._caller(server, port.without_trust()), is_move=True)
         text = "the servers of cluster %s are gone: this agent now belongs to cluster %s"
@@ -326,7 +343,7 @@ class Applicant:
 
         return send
 
-    def _other_cluster_error(self, server: Address) -> Refused:
+    def _other_cluster_problem(self, server: Address) -> Caused:
         if self._config.server:
             step = "if this server is to join it, stop it, move its data directory elsewhere, and start it again"
         elif self._port.trust.needs_tokens or self._port.given.shown:
@@ -334,5 +351,4 @@ class Applicant:
         else:
             step = f"to move this agent there, run `mesh join {server[0]}`"
         text = f"the server at {server[0]} belongs to another cluster than this agent, as after a rebuild"
-        self._other_cluster = Caused(text, Cause.OTHER_CLUSTER, step)
-        return Refused(Caused(f"{text}; {step}", Cause.OTHER_CLUSTER))
+        return Caused(text, Cause.OTHER_CLUSTER, step)

@@ -241,6 +241,7 @@ class Cluster:
             self.runtime.random_source("admission"),
             gossip=self.gossip,
             servers=self.servers,
+            pool=self._pool,
             port=self.port,
             certificate=self._own_certificate,
             encryption=GossipEncryption(self.gossip, self._keys, self.port, self.publish_tag, stored_key),

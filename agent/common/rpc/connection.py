@@ -25,6 +25,8 @@ from agent.system.net.tls_stream import TlsStream
 from mesh.errors import InvalidIdentity, MeshError, ProtocolError, Unreachable
 
 CONNECT_DEADLINE_S = 5.0
+# OpenSSL's codes for an unknown CA. 18 is not one: a server signs its own certificate while it has no cluster.
+_UNKNOWN_ISSUER_CODES = (7, 19, 20, 21)
 _KEEPALIVE_S = 5
 _PROBE_AGAIN_S = 2
 IN_FLIGHT_MAX = 4096  # in-flight calls per connection; the pool opens further connections for more
@@ -88,6 +90,10 @@ class AgentRejected(Distrusted):
     """An error raised when a server that this agent trusts has rejected it, as after a revocation."""
 
 
+class ForeignServer(Distrusted):
+    """An error raised when a CA that this agent does not trust has signed the server's certificate."""
+
+
 class Connection(NamedTuple):
     """An open connection to a server. Its TLS settings (`dialled`) and server `certificate` are None without TLS."""
 
@@ -138,10 +144,8 @@ async def open_connection(
             fallback = dialled._replace(context=dialled.with_all_groups(), with_all_groups=None)
             return await open_connection(address, purpose, fallback, is_server=is_server, is_patient=is_patient)
         name = join_address(address)
-        distrust = _describe_tls_failure(error)
-        if distrust:
-            kind = AgentRejected if isinstance(error, AgentRejected) else Distrusted
-            raise kind(f"no RPC connection to {name}: {distrust}") from error
+        if distrust := _as_distrust(error):
+            raise type(distrust)(f"no RPC connection to {name}: {distrust}") from error
         cause = error if isinstance(error, OSError) else error.__cause__ or error
         reason = "timed out" if isinstance(error, trio.TooSlowError) else reason_of(cause)
         raise Unreachable(f"no RPC connection to {name}: {reason}") from error
@@ -184,19 +188,22 @@ def _is_handshake_failure(error: BaseException) -> bool:
     return isinstance(error, ssl.SSLError) and "HANDSHAKE_FAILURE" in (error.reason or "")
 
 
-def _describe_tls_failure(error: BaseException) -> str:
-    """Describe the certificate problem that caused `error`, or return "" if it has another cause."""
+def _as_distrust(error: BaseException) -> Distrusted | None:
+    """Return the certificate problem that caused `error`, or None if it has another cause."""
     if isinstance(error, Distrusted | InvalidIdentity):
-        return str(error)
+        return error if isinstance(error, Distrusted) else Distrusted(str(error))
     cause: BaseException | None = error
     while cause is not None and not isinstance(cause, ssl.SSLError):
         cause = cause.__cause__
     if isinstance(cause, ssl.SSLCertVerificationError):
-        return f"the server's certificate is not from this agent's cluster ({cause.verify_message})"
+        kind = ForeignServer if cause.verify_code in _UNKNOWN_ISSUER_CODES else Distrusted
+        return kind(f"the server's certificate is not from this agent's cluster ({cause.verify_message})")
     if cause is not None and "ALERT" in (cause.reason or ""):
         # In TLS 1.3 the server verifies the client after the client's handshake ends, so the alert arrives on a read.
-        return f"the server rejected this agent's certificate, which is not from its cluster ({cause.reason})"
-    return ""
+        return Distrusted(
+            f"the server rejected this agent's certificate, which is not from its cluster ({cause.reason})"
+        )
+    return None
 
 
 def leaves_of(error: BaseException) -> list[BaseException]:

@@ -24,6 +24,7 @@ from agent.common.rpc.connection import (
     AgentRejected,
     Connection,
     Distrusted,
+    ForeignServer,
     leaves_of,
     open_connection,
     probe_when_idle,
@@ -301,6 +302,7 @@ class RpcPool:
         is_server: bool = False,
         on_host_time: TimeListener = lambda _server, _unix_time_s: None,
         is_local: Callable[[Address], bool] = lambda _server: True,
+        logs_distrust: bool = True,
     ) -> None:
         """Create the pool.
 
@@ -309,6 +311,7 @@ class RpcPool:
         connections use the SSL context `context`, or plaintext if that is None too. `is_server` is true on a server,
         whose handshakes other servers perform first. `is_local` returns whether a server is in this datacenter.
         """
+        self._logs_distrust = logs_distrust
         self._is_server = is_server
         blocking_connections = math.ceil(waiting_calls_max() / CALLS_PER_CONNECTION)
         self._numbers = {True: range(blocking_connections + 1), False: range(0, -SHORT_CALL_CONNECTIONS_MAX, -1)}
@@ -319,6 +322,10 @@ class RpcPool:
         """True if the reason for that is known: the node's name is no longer this agent's."""
         self.rejections = Subscribers[[Address]]()
         """Notified when such a server rejects a connection."""
+        self.foreign_servers: set[Address] = set()
+        """The servers that have shown a certificate from an unknown CA, and have served no call since."""
+        self.foreign_server_found = Subscribers[[]]()
+        """Notified whenever a server shows such a certificate."""
         self.has_heartbeats: Callable[[Address], bool] = lambda _server: False
         """Predicate: this server's heartbeats arrive on time on another connection."""
         self._on_time = on_time
@@ -361,6 +368,7 @@ class RpcPool:
         if response is None:
             text = f"{join_address(address)} did not answer within {timeout_s:g} s"
             raise OutcomeUnknown(text) if connection.settled.is_set() else Unreachable(text)
+        self.foreign_servers.discard(address)
         if self.is_rejected and self._is_local(address):
             self.is_rejected = self.is_replaced = False
         return response
@@ -434,8 +442,11 @@ class RpcPool:
             has_successor = self._connections.get(slot) is not connection
             if not has_successor:
                 del self._connections[slot]
-            if isinstance(connection.failure, Distrusted):
+            if isinstance(connection.failure, Distrusted) and self._logs_distrust:
                 self._repeats.warning("distrusted", "%s", connection.failure)
+            if isinstance(connection.failure, ForeignServer):
+                self.foreign_servers.add(slot[0])
+                self.foreign_server_found.tell()
             if isinstance(connection.failure, AgentRejected) and self._is_local(slot[0]):
                 self.is_rejected = True
                 self.rejections.tell(slot[0])
@@ -450,7 +461,7 @@ async def call_once[QueryResultT](
     call: calls.Call[QueryResultT], server: Address, tls: PortTls, rng: random.Random, *, timeout_s: float
 ) -> QueryResultT:
     """Send a call on a connection of its own, and return the result. Raises MeshError as `RpcPool.call` does."""
-    pool = RpcPool(rng, tls=tls)
+    pool = RpcPool(rng, tls=tls, logs_distrust=False)  # only the caller can limit the messages of repeated calls
     outcome: bytes | MeshError
     async with trio.open_nursery() as nursery:
         await nursery.start(pool.run)

@@ -1,12 +1,18 @@
 """An agent's way into a closed cluster, and out of a lost one."""
 
+import random
+
 import pytest
 
+from agent.cluster import applicant
 from agent.cluster.ca.agent_certificate import FILE
+from agent.common.rpc.calls import TrustCall
+from agent.common.rpc.pool import call_once
 from mesh.errors import Unreachable
 from mesh.model.agent_tls import Stage
 from mesh.model.command import KvSet
 from tests.support.agents.clusters import until, world
+from tests.support.host.deadlines import DEADLINE_S
 
 pytestmark = pytest.mark.slow
 OWN_KEY = bytes(32)
@@ -39,6 +45,25 @@ async def test_a_client_on_the_same_machine_follows_a_rebuilt_server_that_has_th
         await client.cluster.gossip.join(["{}:{}".format(*rebuilt.cluster.gossip.address)])
         assert await client.write(KvSet("k"))
         assert client.cluster.port.trust.roots == rebuilt.cluster.port.trust.roots
+
+
+async def test_a_client_names_the_move_while_gossip_still_lists_its_replaced_server(monkeypatch, caplog):
+    async with world(expect=1, closes=True) as own, world(expect=1, closes=True) as other:
+        server, client = await own.start_server("s1"), await own.start_client("c1")
+        foreign = await other.start_server("s2")
+        await closed(server, client, foreign)
+        address = ("127.0.0.1", foreign.cluster.rpc_port)
+        monkeypatch.setattr(applicant, "place_of_peer", lambda _host: "private")
+        monkeypatch.setattr(client.cluster.applicant, "_own_servers", lambda: (address,))
+
+        with pytest.raises(Unreachable, match="not from this agent's cluster"):
+            await call_once(TrustCall(), address, client.cluster.port.copy(), random.Random(1), timeout_s=DEADLINE_S)
+        assert "not from this agent's cluster" not in caplog.text
+        assert not client.cluster.join_statistics()["next_step"]
+
+        client.cluster._pool.keep_open(address)
+        await until(lambda: "run `mesh join 127.0.0.1`" in caplog.text)
+        assert "run `mesh join 127.0.0.1`" in client.cluster.join_statistics()["next_step"]
 
 
 async def test_a_running_cluster_keeps_a_client_that_is_told_to_join_another():
