@@ -6,6 +6,7 @@ import shlex
 import sys
 from collections.abc import Iterable
 from fnmatch import fnmatchcase
+from typing import cast
 
 import click
 
@@ -16,8 +17,9 @@ from agent.cli.security.revocations import warn_of_valid_certificates
 from agent.cli.service_mesh.ca_roots import retire_roots
 from agent.cli.setup.invitation import create_credential, join_command, shares_credential
 from agent.common.http.api_basics import segment
-from mesh.model.agent_tls import datacenter_pattern
+from mesh.model.agent_tls import AgentRole, datacenter_pattern
 from mesh.names import fold, is_datacenter_name
+lazy from mesh.ca.admission import approval_command
 
 TLS, TOKENS = "/v1/operator/tls", "/v1/operator/join-tokens"
 ACL_MODE = "/v1/acl/mode"
@@ -304,22 +306,43 @@ def approve(*, node: str, key: str, role: str, **_: object) -> None:
 
     The host's log and `mesh check` show this command. The approval is valid for a day.
     """
-    connect().put(f"{TLS}/approve", body={"Node": node, "Role": role, "Key": key})
-    click.echo(f"{node} is approved as a {role}, and joins within seconds.")
+    api = connect()
+    waiting = _tls_rows(api, "Waiting")  # first, because the approval ends the wait
+    api.put(f"{TLS}/approve", body={"Node": node, "Role": role, "Key": key})
+    if any((host["Node"], host["Role"], host["Key"]) == (node, role, key) for host in waiting):
+        click.echo(f"{node} is approved as a {role}, and joins within seconds.")
+        return
+    click.echo(f"{node} is approved as a {role} for a day, but no host with this name, key and role is waiting.")
+    for host in waiting:
+        if host["Key"] == key or fold(str(host["Node"])) == fold(node):
+            command = approval_command(str(host["Node"]), cast(AgentRole, host["Role"]), str(host["Key"]))
+            click.echo(
+                f"{host['Node']} at {host['Address']} is waiting. If its own log has this command, run: {command}"
+            )
+
+
+def _tls_rows(api: Api, field: str) -> list[dict[str, Json]]:
+    found = api.aside(TLS)
+    return rows_of(found.get(field)) if isinstance(found, dict) else []
 
 
 @join_token.command("list")
 @api_flags
 @format_flag
 def list_tokens(*, output_format: str, **_: object) -> None:
-    """List the valid join tokens, without their secrets."""
-    found = connect().get(TOKENS)
+    """List the valid join tokens, without their secrets. A second table has the approvals that are not used yet."""
+    api = connect()
+    found = api.get(TOKENS)
     if output_format == "json":
         print_json(found)
         return
     names = ("ID", "Role", "Node", "UsesLeft", "ExpirationTime")
     rows = [[*(str(one[name]) for name in names), "yes" if one.get("Replace") else "no"] for one in rows_of(found)]
     print_table(["ID", "Role", "Node", "Uses Left", "Expires", "Replace"], rows)
+    if approvals := _tls_rows(api, "Approvals"):
+        click.echo()
+        rows = [[str(one[name]) for name in ("Node", "Role", "Key", "ExpirationTime")] for one in approvals]
+        print_table(["Approved Node", "Role", "Key", "Expires"], rows)
 
 
 @join_token.command("revoke")

@@ -24,7 +24,7 @@ from mesh.gossip.internal_queries import KeyAction
 from mesh.gossip.links import Heartbeat
 from mesh.gossip.members import Member
 from mesh.model.acl import AclKey, AclSource, AclToken, AclUpdates, Default, GatewayScope, Invitation, Rule
-from mesh.model.agent_tls import AgentRole, AgentTrust, RecoveryKey
+from mesh.model.agent_tls import AgentRole, AgentTrust, Approval, RecoveryKey
 from mesh.model.ca import CaConfig, IssuedLeaf
 from mesh.model.change import Journal
 from mesh.model.command import Command, CommandResult
@@ -1060,6 +1060,7 @@ class AgentTlsReport(msgspec.Struct, frozen=True, kw_only=True):
     admits_by_address: bool = False
     has_generated_key: bool = False
     waiting: tuple[WaitingHost, ...] = ()
+    approvals: tuple[Approval, ...] = ()  # the valid ones whose hosts have not joined yet
     members_to_upgrade: tuple[str, ...] = ()  # the cluster closes once there are none
 
     def __repr__(self) -> str:  # omits the token

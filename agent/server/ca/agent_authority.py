@@ -745,6 +745,7 @@ class AgentAuthority:
             admits_by_address=not self._is_required(),
             has_generated_key=bool(state.admission.gossip_key),
             waiting=self._waiting.current(trio.current_time()),
+            approvals=self._unused_approvals(now_s),
             members_to_upgrade=members_to_upgrade(self._store, self._members()) if is_due_to_close else (),
             servers_by_token=state.servers_by_token,
             clients_by_token=state.clients_by_token,
@@ -870,8 +871,18 @@ class AgentAuthority:
             return replace(state, admission=replace(state.admission, approvals=(*kept[1 - TOKENS_MAX :], approval)))
 
         await self.change(added)
-        self._waiting.remove(action.pin)
+        waiting = {(host.node, host.role, host.pin) for host in self._waiting.current(trio.current_time())}
+        if (action.node, action.role, action.pin) in waiting:
+            self._waiting.remove(action.pin)
         _LOG.info("node %s is approved as a %s, with the key %s", action.node, action.role, action.pin)
+
+    def _unused_approvals(self, now_s: float) -> tuple[Approval, ...]:
+        valid = [one for one in self._store.agent_tls.admission.approvals if now_s < one.expires_at_s]
+        keys = (self._store.agent_keys.rows.get(fold(approval.node)) for approval in valid)
+        joined = {key.pin for key in keys if key}
+        if valid:  # a founding server signs its own certificate, so no key is stored for it
+            joined.update(member.tags.get(PIN_TAG, "") for member in self._members())
+        return tuple(approval for approval in valid if approval.pin not in joined)
 
     async def _create_token(self, action: CreateJoinToken) -> str:
         now_s = self._runtime.unix_time_s()

@@ -63,6 +63,15 @@ class WaitingHostRow(TypedDict):
     Address: Annotated[str, "The IP address that the request came from"]
 
 
+class ApprovalRow(TypedDict):
+    """An approval whose host has not joined yet."""
+
+    Node: str
+    Role: Annotated[AgentRole, "The role that the agent may ask for"]
+    Key: Annotated[str, "The fingerprint of the agent's public key"]
+    ExpirationTime: response_types.Time
+
+
 class TlsStatus(TypedDict):
     """The status of TLS between agents."""
 
@@ -76,6 +85,7 @@ class TlsStatus(TypedDict):
     GeneratedGossipKey: Annotated[bool, "True if the cluster has generated its gossip key, which admits no server"]
     AdmitsByAddress: Annotated[bool, "True unless an operator has required join tokens or the gossip key"]
     Waiting: Annotated[list[WaitingHostRow], "The hosts that wait for an approval"]
+    Approvals: Annotated[list[ApprovalRow], "The approvals whose hosts have not joined yet"]
     MembersToUpgrade: Annotated[list[str], "The members that keep the cluster open until they are upgraded or removed"]
     Open: Annotated[str, "A warning if agents can join without a certificate, otherwise empty"]
     Members: Annotated[list[TlsMember], "The agents and their TLS state"]
@@ -287,6 +297,10 @@ def _status(report: AgentTlsReport) -> TlsStatus:
         "AdmitsByAddress": report.admits_by_address,
         "Waiting": [
             {"Node": host.node, "Role": host.role, "Key": host.pin, "Address": host.address} for host in report.waiting
+        ],
+        "Approvals": [
+            {"Node": one.node, "Role": one.role, "Key": one.pin, "ExpirationTime": rfc3339(one.expires_at_s)}
+            for one in report.approvals
         ],
         "MembersToUpgrade": list(report.members_to_upgrade),
         "Open": unprotected_warning(report),
