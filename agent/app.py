@@ -765,8 +765,13 @@ class Agent:
             **({"xDS ports": f"{xds[0]} (TLS: {xds[1]})"} if max(xds) > 0 else {}),
             "Cluster addr": f"{join_address((config.advertise_address, ports.serf_lan))}"
             + (f" (RPC: {ports.server})" if config.server else ""),
-            "Gossip encryption": str(self._cluster.gossip.keyring is not None).lower(),
+            "Gossip encryption": "true",
         }
+        if self._cluster.gossip.keyring is None:
+            stays_plain = config.open_admission or config.disable_keyring_file
+            rows["Gossip encryption"] = (
+                "false" if stays_plain else "not yet (the cluster provides a key, unless kept open)"
+            )
         if is_linked(self._cluster.local_member()):
             rows["Cluster addr"] = f"{config.advertise_address} (linked to the servers, without gossip)"
             del rows["Gossip encryption"]

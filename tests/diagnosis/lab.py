@@ -41,7 +41,7 @@ def first_finding(agent: AgentProcess, cause: str, *flags: str, status: int = 1)
         time.sleep(0.5 * bool(runs))
         with recording.recorded():
             runs.append(mesh(agent, "check", *flags))
-        assert not re.search(r'\{"|<html|answered \d', runs[-1].output), runs[-1].output
+        assert not re.search(r'\{"|<html|answered \d|the agent at \S+ reports', runs[-1].output), runs[-1].output
         return bool(re.search(cause, runs[-1].output.partition("\n")[0].rpartition(" -> ")[0]))
 
     def findings() -> str:  # of all runs, because metrics leave their window before the wait ends

@@ -7,6 +7,7 @@ import signal
 
 import pytest
 
+from mesh.state.encryption import is_recovery_key
 from tests.e2e.plain_hosts import FOUNDER, NO_FIRST_HOUR, network, tls_status, wait_until_closed
 from tests.support.agents.processes import AgentProcess, Cluster, wait_until
 from tests.support.host.namespaces import needs_namespaces
@@ -53,6 +54,7 @@ def test_three_servers_and_three_clients_form_a_closed_cluster_with_a_client_as_
     (pool,) = json.loads(agents[0].get("/v1/operator/keyring"))
     assert list(pool["PrimaryKeys"].values()) == [len(agents)]
     assert not tls_status(agents[0])["Waiting"]
+    assert not tls_status(agents[0])["Approvals"]
 
 
 def test_a_late_host_waits_and_joins_by_itself_after_one_approval(net, server):
@@ -60,12 +62,24 @@ def test_a_late_host_waits_and_joins_by_itself_after_one_approval(net, server):
     command = approval_of(late)
     assert command in server.mesh("mesh check", status=None)
     assert command in late.mesh("mesh check", status=None)
+    assert command in late.mesh("mesh status")
+    assert late.mesh(f"mesh join {server.host.address}", status=1).rstrip().endswith(command)  # ready to be copied
     assert (server.living(), late.living()) == ({"s1"}, {"late"})
     wait_until((late.data_dir / "agent-identity.json").exists)
     late.kill()
     late.start()  # with the same key
-    server.mesh(command)
+    for mistaken in (
+        command.replace("-node=late", "-node=lane"),
+        f"mesh join-token approve -node=late -key={'k' * 22}",
+    ):
+        output = server.mesh(mistaken)
+        assert "no host with this name, key and role is waiting" in output
+        assert command in output
+    assert "joins within seconds" in server.mesh(command)
     late.wait_ready()
+    listed = server.mesh("mesh join-token list")
+    assert "k" * 22 in listed
+    assert command.rpartition("=")[2] not in listed
     assert not tls_status(server)["Waiting"]
 
 
@@ -186,3 +200,20 @@ def test_a_client_on_the_same_machine_follows_a_restarted_development_server(tmp
         client.wait_for_proxies()
     finally:
         cluster.close()
+
+
+def test_a_restore_into_a_new_cluster_reports_that_its_backups_are_not_encrypted(net, server, tmp_path):
+    file = tmp_path / "backup.snap"
+    assert "upgrade" not in server.mesh(f"mesh snapshot save {file}")
+    created = server.mesh("mesh snapshot key -create")
+    assert "previous key" not in created
+    (key,) = filter(is_recovery_key, created.split())
+    server.mesh(f"mesh snapshot save {file}")
+    restore = f"mesh snapshot restore -recovery-key={key} {file}"
+    assert "not encrypted" not in server.mesh(restore)
+    assert "Keep the previous key" in server.mesh("mesh snapshot key -rotate")
+    server.kill()
+    shutil.rmtree(server.data_dir)
+    server.start()
+    wait_until_closed(server)
+    assert re.search("backups are not encrypted.*`mesh snapshot key -create`", server.mesh(restore))

@@ -87,7 +87,7 @@ def test_a_containers_agent_leaves_on_sigterm_and_returns_by_itself(server, join
 
 def test_the_only_server_does_not_leave_its_clients(server, join):
     join("dependent")
-    assert "this is the only voter" in run_mesh(server, "leave", status=1).stderr
+    assert "reports: this is the only voter" in run_mesh(server, "leave", status=1).stderr
     server.wait_ready()
 
 
@@ -104,7 +104,7 @@ def test_a_leave_that_ends_the_quorum_needs_force_and_fails_and_check_names_the_
         def report():
             return " ".join(run_mesh(staying, "check", status=None).output.split())
 
-        wait_until(lambda: "run `mesh operator raft recover` on s1" in report(), why=report)
+        wait_until(lambda: "if that is impossible, stop s1, write [" in report(), why=report)
         leaving.start()
         dead.start()
         staying.wait_ready()

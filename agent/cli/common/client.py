@@ -65,7 +65,6 @@ _HINTS: Mapping[str, str] = {
     Code.UNKNOWN_TOKEN: ".\nThe ACL token is unknown: it is mistyped, has expired or was deleted.",
     Code.ACL_DISABLED: ".\nACLs are off in this cluster. Turn them on with `mesh acl mode warn`.",
     Code.GOSSIP_NOT_ENCRYPTED: ".\nGossip is not encrypted. Start agents with -encrypt and a key from `mesh keygen`.",
-    Code.JOIN_REJECTED: ".",  # the error includes its own advice
     Code.JOIN_FAILED: ".\nCheck that an agent is running there, and use its gossip port (default 8301).",
     Code.ENTRY_NOT_FOUND: ".\nSee `mesh config list -kind=KIND`.",
     Code.INVALID_SESSION: ".\nThe session may have expired. Create a new one with PUT /v1/session/create.",
@@ -307,7 +306,10 @@ class Api:
             return f"Check that the agent runs and listens there (client_addr), or {other}"
         if advice := installation.start_advice():
             return advice if self._shown == LOCAL_ADDRESS else f"Check that address, or leave it out. {advice}"
-        return f"Start one with `mesh agent -dev`, or {other}"
+        return (
+            "If this host's agent has stopped, start it again with the same command. If you are new to Mesh, try "
+            f"`mesh agent -dev`. For another agent, {other}"
+        )
 
     def _error_for(self, error: ApiError, path: str) -> CallFailed:
         response, code = error.body or path, error.code
@@ -330,7 +332,9 @@ class Api:
             hint = hint.removeprefix(".")
         elif hint:
             response = response.removesuffix(".")
-        text = f"the agent at {self._shown} answered {error.status}: {response}{hint}"
+        # As in Consul, 500 is also the status of a request that the agent declines on purpose.
+        verb = "reports" if error.status == 500 else f"answered {error.status}"
+        text = f"the agent at {self._shown} {verb}: {response}{hint}"
         return ErrorResponse(text, error.status, error.body, code, error.position)
 
     def lines(self, path: str, params: Params | None = None, *, endless: bool = False) -> Iterator[str]:

@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from io import BytesIO
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, NoReturn
+from typing import IO, TYPE_CHECKING, NoReturn, cast
 
 import click
 
@@ -16,18 +16,18 @@ from agent.cli.common.output import print_json, print_table
 from agent.cli.common.platform import require_linux
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.operations.backup_files import KEY_PATH, access_report, keyring_flag, open_archive, recovery_key_flag
-from agent.cli.security.agent_tls import ACL_MODE, TLS, acl_summary
+from agent.cli.security.agent_tls import ACL_MODE, TLS, acl_summary, rows_of
 from agent.common.parsing.user_files import ARCHIVE_BYTES_MAX
+from mesh.agent_levels import PREVIOUS
 from mesh.errors import ProtocolError, Refused
+lazy from agent.cluster.gossip.servers import SERVER_ROLE, agent_level
 
 if TYPE_CHECKING:
     from agent.server.backups.snapshot_archive import ArchiveMeta
 
 _FILENAME_PARTS = {"version": "Version", "dc": "Datacenter", "node": "NodeName"}  # in the agent's Config
-_NOT_ENCRYPTED = (
-    "Note: the file has tokens and private keys in clear text. Encryption needs upgraded servers, and a recovery key "
-    "from `mesh snapshot key -create`."
-)
+_BACKUPS = "/v1/operator/backups"
+_CREATE_KEY = "run `mesh snapshot key -create` on a server"
 
 
 @click.group(cls=GoGroup)
@@ -83,7 +83,15 @@ def save(*, file: Path, facts: str, unencrypted: bool = False, **_: object) -> N
         advice = "" if is_readable else " To verify the file, run `mesh snapshot verify` with that key."
         click.echo(f"The file opens only with the recovery key, which `mesh snapshot key` prints.{advice}", err=True)
     elif not unencrypted:
-        click.echo(_NOT_ENCRYPTED, err=True)
+        step = f"upgrade all servers, and {_CREATE_KEY}" if _has_previous_server(api) else _CREATE_KEY
+        click.echo(
+            f"Note: the file has tokens and private keys in clear text. To encrypt later ones, {step}.", err=True
+        )
+
+
+def _has_previous_server(api: Api) -> bool:
+    members = (cast(dict[str, str], member["Tags"]) for member in rows_of(api.aside("/v1/agent/members")))
+    return any(tags.get("role") == SERVER_ROLE and agent_level(tags) == PREVIOUS.level for tags in members)
 
 
 def _filename_parts(api: Api, wanted: Collection[str]) -> Iterator[str]:
@@ -122,8 +130,10 @@ def key(*, create: bool, confirm: bool, rotate: bool, **_: object) -> None:
         click.echo("The recovery key is marked as stored.")
         return
     if create or rotate:
+        replaces_key = rotate and bool(_key_of_server())
         found = api.call("PUT", KEY_PATH, {"rotate": "true"} if rotate else None).json()
-        click.echo("Note: a new key opens only later backups. Keep the previous key for the earlier ones.", err=True)
+        if replaces_key:
+            click.echo("Note: the new key opens only later backups. Keep the previous key for earlier ones.", err=True)
         if isinstance(tls := api.aside(TLS), dict) and not tls["GossipEncrypted"]:
             click.echo("Note: without a gossip key, a restore needs -new-keys, and all clients join again.", err=True)
     else:
@@ -194,6 +204,9 @@ def restore(*, file: Path, recovery_key: str = "", revert_access: bool = False, 
     if before and isinstance(after, dict) and after != before:
         click.echo(f"This cluster now has the snapshot's ACL mode and tokens. {acl_summary(after)}", err=True)
         click.echo("If its management token is lost, `mesh acl bootstrap` explains how to replace it.", err=True)
+    if recovery_key and any(server.get("RecoveryKey") == "none" for server in rows_of(api.aside(_BACKUPS))):
+        text = "this cluster's backups are not encrypted, because a restore does not bring back the recovery key"
+        click.echo(f"Warning: {text}. To encrypt them with a new key, {_CREATE_KEY}.", err=True)
     datacenters = api.aside("/v1/catalog/datacenters")
     if isinstance(datacenters, list) and len(datacenters) > 1:
         text = (

@@ -75,8 +75,11 @@ def summarize(found: Responses) -> Iterator[tuple[str, str]]:
     members = found["members"] or ()
     leaders = [one["Name"] for one in members if _rpc_address(one) == found["leader"]] or [found["leader"]]
     yield "Cluster", f"{config['Datacenter']}, {f'led by {leaders[0]}' if found['leader'] else 'NO LEADER'}"
-    if revocation := found["self"].get("Stats", {}).get("join", {}).get("revocation"):
+    join = found["self"].get("Stats", {}).get("join", {})
+    if revocation := join.get("revocation"):
         yield "Revoked", f"{revocation}; see `mesh check`"
+    elif join.get("next_step") and not found["leader"]:
+        yield "Not joined", f"{join['last_error']}; {join['next_step']}"
     for title, role in (("Servers", "consul"), ("Clients", "node")) if members else ():
         of_role = [one for one in members if one["Tags"].get("role") == role]
         failed = [one["Name"] for one in of_role if one["Status"] == _FAILED]

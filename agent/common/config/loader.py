@@ -45,6 +45,7 @@ from mesh.gossip.config import GossipConfig
 from mesh.model.ca import CaConfig
 
 DNS_PORT = 53
+_CERTIFICATE_SUFFIXES = ("pem", "crt", "cer", "key")  # such files often lie beside the configuration that names them
 _TEMPLATED_LISTS = frozenset(("recursors", "retry_join", "retry_join_wan", "start_join", "start_join_wan"))
 _TAGGED = {
     f"advertise_addr{infix}_ipv{version}": (f"{pool}_ipv{version}", version)
@@ -119,7 +120,7 @@ def _files_of(directory: Path, format_name: str) -> list[Path]:
     for path in folder_entries(directory):
         if not path.is_dir() and (format_name or suffix_of(path) in FORMATS):
             read.append(path)  # even a hidden one, because it may enable ACLs
-        elif path.name.startswith("."):
+        elif path.name.startswith(".") or suffix_of(path) in _CERTIFICATE_SUFFIXES:
             continue
         elif not path.is_dir():
             notice(f"{path}: not read: its name ends in none of {ENDINGS}; rename it or set -config-format")

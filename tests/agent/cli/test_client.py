@@ -22,7 +22,7 @@ def test_a_refused_connection_names_the_address_and_the_next_step() -> None:
     result = CliRunner().invoke(cli, ["members", "-http-addr=127.0.0.1:1"])
     assert result.exit_code == 1
     assert "cannot connect to the agent at 127.0.0.1:1: connection refused" in result.output
-    assert "mesh agent -dev" in result.output
+    assert result.output.index("start it again with the same command") < result.output.index("mesh agent -dev")
 
 
 @pytest.mark.parametrize("variable", ["MESH_HTTP_ADDR", "CONSUL_HTTP_ADDR"])

@@ -156,7 +156,7 @@ def test_a_yaml_number_in_place_of_a_string_is_rejected_unless_it_is_lossless(tm
 
 
 def test_ignored_files_in_a_folder_are_named(tmp_path: Path) -> None:
-    for name in ("a.hcl", "b.conf", ".b.conf.swp"):
+    for name in ("a.hcl", "b.conf", ".b.conf.swp", "ca.pem", "agent.crt", "agent.key"):
         written(tmp_path, name, "")
     with collect_warnings(lenient=False) as notices:
         load({"data-dir": "/d", "bind": "127.0.0.1"}, [tmp_path])
