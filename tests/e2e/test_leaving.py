@@ -104,7 +104,7 @@ def test_a_leave_that_ends_the_quorum_needs_force_and_fails_and_check_names_the_
         def report():
             return " ".join(run_mesh(staying, "check", status=None).output.split())
 
-        wait_until(lambda: "if that is impossible, stop s1, write [" in report(), why=report)
+        wait_until(lambda: "stop s1, list only it in raft/peers.json" in report(), why=report)
         leaving.start()
         dead.start()
         staying.wait_ready()

@@ -91,7 +91,7 @@ def test_only_voters_count_towards_the_quorum(voters, alive, cause, fix):
 def test_a_server_with_its_own_data_directory_is_recovered_by_hand():
     last = Member("s1", ALIVE, server("s1", id="1", cid="c").tags, "fd00::1")
     (finding,) = check_connection(AgentSelf({"DataDir": "/srv"}, {}), [last, server("s2", FAILED, cid="c")], "")
-    assert 'stop s1, write [{"id": "1", "address": "[fd00::1]:8300"}] to raft/peers.json' in finding.fix
+    assert "raft/peers.json in its data directory, with the id 1 and the address [fd00::1]:8300" in finding.fix
     assert "raft recover" not in finding.fix
 
 

@@ -1,6 +1,5 @@
 """Findings of `mesh check` about an agent's connection to its cluster: joining, the leader and subscriptions."""
 
-import json
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
@@ -243,8 +242,8 @@ def _recovery(survivors: Sequence[Member], *, is_installed: bool) -> str:
     if is_installed:
         return f"run `mesh operator raft recover` on {names}"
     tags = survivors[0].tags
-    peers = json.dumps([{"id": tags.get("id"), "address": f"{bracketed(survivors[0].addr)}:{tags.get('port')}"}])
-    return f"stop {names}, write {peers} to raft/peers.json in its data directory, and start it"
+    entry = f"the id {tags.get('id')} and the address {bracketed(survivors[0].addr)}:{tags.get('port')}"
+    return f"stop {names}, list only it in raft/peers.json in its data directory, with {entry}, and start it"
 
 
 def _why_no_leader(servers: Sequence[Member], voters: Sequence[Member], *, is_installed: bool) -> tuple[str, str]:
