@@ -24,7 +24,6 @@ from tests.support.peers.socket_peers import Application, Peer
 API_PORT, DB_PORT, LEDGER_PORT, CACHE_PORT, GUEST_DB_PORT, GATEWAY_PORT = 9191, 9192, 9193, 9194, 9195, 8443  # on c1
 KEYS, TOKENS, JOBS = 500, 20, 3  # how many exist at a time
 LOCAL_READ = "/v1/agent/services"  # an agent authorizes it with the permissions that it has cached
-_PASSING = {"TTL": "24h", "Status": "passing"}
 _REGISTER = "/v1/agent/service/register"
 _GATEWAY_API = "gateway.networking.k8s.io/v1"
 _RESOURCES = (
@@ -72,8 +71,8 @@ def _stream(resources: tuple[dict, ...]) -> bytes:
 
 
 def registration(name: str, instance: str, port: int, **sidecar: object) -> dict:
-    """Return a service with a sidecar, whose check always passes."""
-    return {"Name": name, "ID": instance, "Port": port, "Connect": {"SidecarService": {"Check": _PASSING, **sidecar}}}
+    """Return a service with a sidecar. It has no check of its own, so only its callers notice its faults."""
+    return {"Name": name, "ID": instance, "Port": port, "Connect": {"SidecarService": sidecar}}
 
 
 def _drain(agent: Agent, instance: str) -> None:

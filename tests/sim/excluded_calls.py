@@ -25,7 +25,6 @@ from mesh.model.check import SERF_HEALTH_ID, Check, CheckDefinition, ServiceHeal
 from mesh.model.envoy_rules import ENVOY_RULES_KEY
 from mesh.proxy.agent_presence import FAILED_S, AgentPresence
 from mesh.proxy.confirmation import Confirmer, OwnHealth, RepeatedCheck
-from mesh.proxy.gate import NEVER
 from mesh.proxy.sidecar_config import EndpointConfig
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.proxyconfig.render import render
@@ -80,8 +79,7 @@ class Host(Instance):
     has_agent: bool = True
     is_silent: bool = False  # in the catalog
     unnoticed_until: float = 0.0  # of its agent's stop
-    excluded_at: float = NEVER
-    withdrawn_at: float = NEVER  # by its role or its maintenance, which panic mode respects
+    excluded_since: dict[str, float] = field(default_factory=dict)  # by each reason that holds now
     presence: AgentPresence = field(default_factory=AgentPresence)
     confirmer: Confirmer | None = None
 
@@ -172,9 +170,10 @@ class Cluster(World):
 
     def received(self, host, config):
         self.delivered += 1
-        if self.now <= max(host.excluded_at + self.interval_s + SYNC_S, host.unnoticed_until, self.unnoticed_until):
+        overdue = {reason for reason, at in host.excluded_since.items() if self.now > at + self.interval_s + SYNC_S}
+        if not overdue or self.now <= max(host.unnoticed_until, self.unnoticed_until):
             return
-        is_withdrawn = self.now > host.withdrawn_at + self.interval_s + SYNC_S
+        is_withdrawn = overdue != {"check"}  # panic mode respects roles and maintenance
         has_updates = self.has_server and self.caller_has_agent
         if host.is_envoy and config.rank == "healthy" and not has_updates:
             return
@@ -186,11 +185,12 @@ class Cluster(World):
         host.truth = truth = Report(**vars(host.truth) | changes)
         if host.kind == "port" and host.fault != "power":
             host.fault = "" if truth.passes else "app_down"
-        lacks_role = SELECTIONS[self.selection] and truth.role != "primary"
-        is_withdrawn = truth.in_maintenance or lacks_role
-        is_excluded = is_withdrawn or not (truth.passes or host.kind == "healthcheck")
-        host.withdrawn_at = min(host.withdrawn_at, self.now) if is_withdrawn else NEVER
-        host.excluded_at = min(host.excluded_at, self.now) if is_excluded else NEVER
+        reasons = {
+            "maintenance": truth.in_maintenance,
+            "role": SELECTIONS[self.selection] and truth.role != "primary",
+            "check": not (truth.passes or host.kind == "healthcheck"),
+        }
+        host.excluded_since = {key: host.excluded_since.get(key, self.now) for key, holds in reasons.items() if holds}
 
     # ---- events
 

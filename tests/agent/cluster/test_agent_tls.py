@@ -104,7 +104,7 @@ async def test_a_revoked_machine_is_denied_within_a_second():
 async def test_after_400_days_an_agent_renews_its_certificate_unless_it_was_revoked(
     tmp_path, monkeypatch, right_clocks
 ):
-    async with world(expect=1) as cluster:
+    async with world(expect=1, closes=True) as cluster:
         server = await cluster.start_server("s1", tmp_path)
         (folder := tmp_path / "lost").mkdir()
         lost, client = await cluster.start_client("lost", folder), await cluster.start_client("c1")
@@ -326,7 +326,7 @@ async def test_a_joining_machine_keeps_its_token_from_a_client_that_poses_as_a_s
 
 @pytest.mark.parametrize("has_certificate", [False, True])
 async def test_gossip_tags_cannot_make_a_client_or_an_outsider_a_server(caplog, has_certificate):
-    async with world(expect=1) as cluster:
+    async with world(expect=1, closes=True) as cluster:
         server = await cluster.start_server("s1")
         await until(lambda: are_certified(server))
         await require(server)
@@ -380,7 +380,7 @@ async def test_agents_that_were_off_for_months_come_back_unless_they_were_revoke
     folders = {name: tmp_path / name for name in ("s1", "c1", "gone")}
     for folder in folders.values():
         folder.mkdir()
-    async with world(expect=1) as cluster:
+    async with world(expect=1, closes=True) as cluster:
         server = await cluster.start_server("s1", folders["s1"])
         client = await cluster.start_client("c1", folders["c1"])
         gone = await cluster.start_client("gone", folders["gone"])

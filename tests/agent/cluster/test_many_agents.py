@@ -33,7 +33,7 @@ async def join_calls(server, nodes: list[str], uses: int) -> list[JoinCall]:
 
 
 async def test_concurrent_joins_use_a_token_exactly_as_often_as_it_allows():
-    async with world(expect=1) as cluster:
+    async with world(expect=1, closes=True) as cluster:
         server = await certified_server(cluster)
         outcomes = []
 
@@ -50,7 +50,7 @@ async def test_concurrent_joins_use_a_token_exactly_as_often_as_it_allows():
 
 
 async def test_many_agents_can_each_create_a_join_token_and_use_it_concurrently():
-    async with world(expect=1) as cluster:
+    async with world(expect=1, closes=True) as cluster:
         server = await certified_server(cluster)
         certificates = []
 
@@ -65,7 +65,7 @@ async def test_many_agents_can_each_create_a_join_token_and_use_it_concurrently(
 
 
 async def test_a_join_does_not_end_the_polls_of_other_agents_but_a_revocation_does():
-    async with world(expect=1) as cluster, trio.open_nursery() as nursery:
+    async with world(expect=1, closes=True) as cluster, trio.open_nursery() as nursery:
         server = await certified_server(cluster)
         known, received = await server.backend.ask(TrustCall()), []
 

@@ -169,10 +169,12 @@ def test_an_instance_declines_the_calls_for_a_role_that_it_has_lost(instances_of
 
 
 def test_an_ejected_instance_that_is_tried_anyway_gets_the_condition(instances_of):
-    mesh = instances_of("http")
+    mesh, known = instances_of("http"), {"condition": CHECKS_PASS}
+    target = {"is_outdated": True, "probation": Probation(failures=1, penalty_min_s=60.0)}
+    mesh.apply((known, OwnHealth(passes=True)), **target)
+    assert [mesh.call("http") for _ in range(3)] == [b""] * 3  # nothing listens yet
     (application,) = mesh.start("http", "old")
-    failing = {"condition": CHECKS_PASS}, OwnHealth(passes=False)
-    mesh.apply(failing, is_outdated=True, probation=Probation())
+    mesh.apply((known, OwnHealth(passes=False)), **target)
     assert [mesh.call("http") for _ in range(20)] == [b""] * 20
     assert not application.sources
 
