@@ -1,6 +1,7 @@
 """A sidecar declines a call with a condition that its instance does not meet, before the application sees a byte."""
 
 import socket
+import time
 
 import pytest
 from msgspec.structs import replace
@@ -168,14 +169,16 @@ def test_an_instance_declines_the_calls_for_a_role_that_it_has_lost(instances_of
         assert mesh.call(kind) == (expected(kind, b"old") if passes else b"")
 
 
-def test_an_ejected_instance_that_is_tried_anyway_gets_the_condition(instances_of):
-    mesh, known = instances_of("http"), {"condition": CHECKS_PASS}
-    target = {"is_outdated": True, "probation": Probation(failures=1, penalty_min_s=60.0)}
+def test_the_probe_of_an_ejected_instance_has_the_condition(instances_of):
+    mesh, known = instances_of("tcp"), {"condition": CHECKS_PASS}
+    target = {"is_outdated": True, "probation": Probation(failures=1, penalty_min_s=0.01, penalty_max_s=0.01)}
     mesh.apply((known, OwnHealth(passes=True)), **target)
-    assert [mesh.call("http") for _ in range(3)] == [b""] * 3  # nothing listens yet
-    (application,) = mesh.start("http", "old")
+    assert mesh.call("greeter") == b""  # nothing listens yet
+    (application,) = mesh.start("greeter", "old")
     mesh.apply((known, OwnHealth(passes=False)), **target)
-    assert [mesh.call("http") for _ in range(20)] == [b""] * 20
+    for _ in range(5):
+        time.sleep(0.02)  # the penalty
+        assert mesh.call("greeter") == b""
     assert not application.sources
 
 
