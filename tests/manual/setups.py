@@ -60,7 +60,7 @@ def installed(folder: Path, names: Sequence[str] = (*AGENTS, "new")) -> Iterator
     """Hosts with the commands of tools.py: by default server1 to server3, client1 and new (10.78.0.1 to .5)."""
     with shells(names, folder) as started:
         for tool in ("systemctl", "journalctl", "scp"):
-            _script(folder / "bin" / tool, f'exec {sys.executable} -IS {ROOT}/tests/manual/tools.py {tool} "$@"')
+            _script(folder / "bin" / tool, f'exec {sys.executable} -I {ROOT}/tests/manual/tools.py {tool} "$@"')
         for shell in started.values():
             shell.require(f"PATH={folder}/bin:$PATH; mkdir /etc/mesh.d; echo mesh:x:10001: >>/etc/group")
             shell.make_private("/run")
