@@ -82,7 +82,8 @@ def test_importing_retiring_and_restoring_cost_no_request_and_keep_an_old_certif
         leaf = json.loads(caller.get("/v1/agent/connect/ca/leaf/web"))["CertPEM"]
         verify_chain(pem_to_der(leaf), pem_to_der(root.chain_pem), now_s=time.time())
         assert "intermediate CA certificate is valid" in run_mesh(server, "check", "-format=json", status=None).stdout
-        assert "ca csr" in run_mesh(server, "tls", "renew-secrets", status=1).stderr
+        assert "is your own and was kept" in run_mesh(server, "tls", "renew-secrets").stderr
+        assert [root["ID"] for root in json.loads(server.get("/v1/connect/ca/roots"))["Roots"]] == [active["ID"]]
 
         run_mesh(server, "tls", "renew-secrets", "-self-signed")
         caller.kill()

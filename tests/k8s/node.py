@@ -221,6 +221,7 @@ contexts: [{{name: x, context: {{cluster: c, user: u}}}}]
 current-context: x
 """)
         self._tls = ssl.create_default_context(cafile=f"{work}/ca.crt")
+        self._tls.verify_flags &= ~ssl.VERIFY_X509_STRICT  # the CA has no key usage, which Mesh must accept too
         self._tls.load_cert_chain(f"{work}/admin.crt", f"{work}/admin.key")
         self._api = f"https://127.0.0.1:{api_port}"
         self._wait_for("the API server", lambda: self._get("/readyz"))

@@ -76,7 +76,7 @@ def world(servers):
     snapshots = {agent: agent.get("/v1/snapshot") for agent in (servers.consul, servers.mesh)}
     yield servers
     for agent, snapshot in snapshots.items():
-        status, body = agent.request("PUT", "/v1/snapshot", snapshot)
+        status, body = agent.request("PUT", "/v1/snapshot?revert-access", snapshot)
         assert status == 200, body
 
 
