@@ -21,6 +21,9 @@ H2SPEC = Path(__file__).parents[2] / ".tools/h2spec/h2spec"
 TLS_PORT = 9443
 # These ports also serve HTTP/1.1, so they respond with 400 before they close the connection.
 KNOWN_FAILURES = ["2: Sends invalid connection preface"]
+# A sidecar lets its application open as many streams as fit into memory. Section 5.1.2 would open them all.
+_SECTIONS = (3, 4, *(f"5.1/{case}" for case in range(1, 14)), "5.1.1", "5.3", "5.4", "5.5", 6, 7, 8)
+WITHOUT_STREAM_LIMIT = ("generic", "hpack", *(f"http2/{section}" for section in _SECTIONS))
 
 
 @pytest.fixture(scope="module")
@@ -46,10 +49,12 @@ def test_h2spec(hops, listener):
     command = [H2SPEC, "-h", hops.address, "-p", str(port), "-o", "20", "-P", "/a-response-of-some-length"]
     if port == TLS_PORT:
         command += ["--tls", "--insecure"]
+    elif listener == "sidecar":
+        command += WITHOUT_STREAM_LIMIT
     output = subprocess.run(command, capture_output=True, text=True, timeout=200, check=False).stdout
 
     assert re.findall(r"× (.*)", output.partition("Failures:")[2]) == KNOWN_FAILURES, output
-    assert re.search(r"145 tests, 144 passed", output), output
+    assert ("144 tests, 143 passed" if listener == "sidecar" else "145 tests, 144 passed") in output, output
     assert hops.pair.worker.counter("mesh_worker_handler_faults") == 0, hops.pair.worker.log.read_text()
 
 
