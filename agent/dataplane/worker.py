@@ -134,7 +134,10 @@ class Worker:
     async def run(self, listener: trio.SocketListener) -> None:
         """Serve until the agent or a signal requests a drain, then drain and remove the control socket."""
         path = listener.socket.getsockname()
-        made = os.stat(path)
+        try:
+            made = os.stat(path)
+        except FileNotFoundError:
+            return  # the agent has stopped already, and removed its temporary folder
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._reactor.run, watch_trio())
             nursery.start_soon(self._tables.names.run)

@@ -285,17 +285,17 @@ def test_writes_survive_sigkill_and_restart(agents):
 @pytest.mark.e2e
 @pytest.mark.parametrize("is_new", [True, False])
 def test_only_a_new_cluster_gets_the_initial_protocol(agents, is_new):
-    def protocols(*flags):
+    def protocol(*flags):
         server = agents("s1", *SINGLE, *flags)
         server.start()
         server.wait_ready()
         wait_until(lambda: server.request("GET", "/v1/agent/connect/ca/leaf/web")[0] == 200)
-        found = json.loads(server.get("/v1/config/proxy-defaults"))
+        found = json.loads(server.get("/v1/config/cluster-defaults/global"))
         assert server.stop() == 0
-        return [one["Config"]["protocol"] for one in found]
+        return found["Config"]["protocol"]
 
-    assert is_new or not protocols()
-    assert protocols('-hcl=connect { initial_protocol = "auto" }') == (["auto"] if is_new else [])
+    assert is_new or protocol() == "auto"
+    assert protocol('-hcl=connect { initial_protocol = "tcp" }') == ("tcp" if is_new else "auto")
 
 
 def test_a_blocking_query_waits_no_longer_than_the_configuration_allows(tmp_path):

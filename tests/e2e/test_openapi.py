@@ -325,7 +325,8 @@ def test_an_overlong_name_is_not_found(asker, operations):
         if not operation.has_names:
             continue
         query = {"cas": "1"} if operation.path == _KEY else {}  # a key may be as long as that
-        asker.ask(operation.method, operation.target("n" * HEAD_BYTES), None, 414, "the request line is too long")
+        too_long = "the request (line is too long|target is longer)"  # the latter if the line arrives in one piece
+        asker.ask(operation.method, operation.target("n" * HEAD_BYTES), None, 414, too_long)
         status, text = TOO_LONG.get(operation.path, (0, ""))
         if not status:
             status = asker.status(operation.method, operation.target("unknown", **query))
