@@ -170,6 +170,12 @@ def present_differences():
     return found
 
 
+def attempt(*flags):
+    """Return the output of an upgrade that must fail."""
+    reuse = (f"--namespace={SYSTEM}", "--reuse-values", "--set=image.tag=dev")
+    return run("helm", "upgrade", "mesh", CHART, *reuse, *flags, fails=True)
+
+
 def upgrade(*values):
     install_chart(*values, flags=("--reset-then-reuse-values",))
     settle(SYSTEM)
@@ -231,10 +237,13 @@ def released(request):
 
 
 @newest
-def test_the_upgrade_lists_nothing_fails_no_call_and_changes_no_decision():
+def test_the_upgrade_lists_only_lost_limits_fails_no_call_and_changes_no_decision():
     before = installation_state()
     with differences() as found, watched_bundles() as bundles:
-        upgrade("image.tag=dev")
+        output = attempt()
+        assert "limit: calls to api_shop: lose the timeout of 15 s" in output
+        assert output.count("Fix: ") == 1, output
+        upgrade("image.tag=dev", f"acceptUpgrade={RELEASE}")
     assert not found
     assert all(bundles), "without its CA, the webhook rejects new pods"
     assert {one["spec"]["containers"][0]["image"] for one in pods(SYSTEM)} == {IMAGE_NAME}
@@ -267,10 +276,6 @@ def test_the_decisions_outlast_the_pods_of_the_old_release():
 
 @oldest
 def test_with_the_oldest_defaults_the_upgrade_stops_and_names_what_would_change():
-    def attempt(*flags):
-        reuse = (f"--namespace={SYSTEM}", "--reuse-values", "--set=image.tag=dev")
-        return run("helm", "upgrade", "mesh", CHART, *reuse, *flags, fails=True)
-
     before = installation_state()
     assert "defaultsVersion=0.3 is no longer supported" in attempt()
     output = attempt("--set=defaultsVersion=")
