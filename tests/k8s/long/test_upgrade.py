@@ -242,7 +242,8 @@ def test_the_upgrade_lists_only_lost_limits_fails_no_call_and_changes_no_decisio
     with differences() as found, watched_bundles() as bundles:
         output = attempt()
         assert "limit: calls to api_shop: lose the timeout of 15 s" in output
-        assert output.count("Fix: ") == 1, output
+        assert "limit: calls to db_shop: lose the idle timeout of 1 h" in output
+        assert output.count("Fix: ") == 2, output
         upgrade("image.tag=dev", f"acceptUpgrade={RELEASE}")
     assert not found
     assert all(bundles), "without its CA, the webhook rejects new pods"
