@@ -11,6 +11,7 @@ import pytest
 from tests.manual.hosts import Shell
 from tests.manual.pages import Command
 from tests.manual.setups import installed
+from tests.support import crashes
 from tests.support.host.namespaces import needs_namespaces
 from tests.support.host.needs import needs
 from tests.tools.record_release import checkout
@@ -179,29 +180,27 @@ def test_a_restore_names_the_commands_for_a_gossip_key_that_is_newer_than_the_ba
         see(host, "mesh status", "Cluster dc1, led by new")
 
 
-def test_a_cluster_of_0_5_switches_to_a_recovery_key_and_its_earlier_backup_restores(tmp_path_factory):
-    with hosts(tmp_path_factory, ("server1", "server2", "host1", "late", "new")) as shells:
-        server, second, host, late, new = shells.values()
+def test_a_backup_of_0_5_restores_with_its_keyring_and_the_cluster_gets_a_recovery_key(tmp_path_factory):
+    with hosts(tmp_path_factory, ("server1", "host1", "late", "new")) as shells:
+        server, host, late, new = shells.values()
         script = f'#!/bin/sh\\nPYTHONPATH={checkout("e7d0d2d4")} exec {Path(sys.executable).with_name("mesh")} "$@"\\n'
-        for one in (server, second, host):
+        for one in (server, host, late):
             one.require(f"mkdir old && printf '{script}' >old/mesh && chmod +x old/mesh")
         old = "PATH=$PWD/old:$PATH"
-        as_server, as_client = re.findall(r"(?m)^  (mesh.*)", server.require(f"{old} mesh init"))
-        second.require(f"{old} {as_server}")
+        _, as_client = re.findall(r"(?m)^  (mesh.*)", server.require(f"{old} mesh init"))
         host.require(f"{old} {as_client} && scp /var/lib/mesh/serf/local.keyring new:")
-        server.require(f"{old} mesh snapshot save old.snap && scp old.snap new: && systemctl restart mesh")
-        see(server, "mesh snapshot key -create", "Error: ...pgrade...")
-        second.require("systemctl restart mesh")
-        see(server, "mesh check", "hint: cluster: recovery key: ...`mesh snapshot key -create`...")
-        key = second.require("mesh snapshot key -create 2>/dev/null").strip()
-        assert key in server.require("mesh snapshot restore old.snap && mesh snapshot key")
-        late.require(f"{as_client} && mesh service add cart -port 8080")
+        server.require(f"{old} mesh snapshot save old.snap && scp old.snap new:")
+        late.require(f"{old} {as_client} && {old} mesh service add cart -port 8080")
 
-        for one in (late, second, server):
+        for one in (late, server):
             one.require(f"kill -9 $({AGENT})")
-        fails(new, f"mesh snapshot verify old.snap -recovery-key {key}", "pass -keyring")
+        host.require("systemctl restart mesh")  # with this version
         assert "last address: host1\n" in new.require("mesh init -restore old.snap -keyring local.keyring")
         see(host, "mesh status", "Cluster dc1, led by new", "Servers 1 alive")
+        see(new, "mesh check", "hint: cluster: recovery key: ...`mesh snapshot key -create`...")
+        key = new.require("mesh snapshot key -create 2>/dev/null").strip()
+        assert key in new.require("mesh snapshot restore old.snap && mesh snapshot key")
+        crashes.expect("it is too old for this agent")  # the workers have outlived their agent
         output = late.require(new.require("mesh join-token create -command -replace -node late"))
         assert "Repeat `mesh service add cart`" in output
         late.require("mesh service add cart -port 8080")
