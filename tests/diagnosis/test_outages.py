@@ -482,13 +482,14 @@ def test_a_database_is_declared_as_http(lab, host, api):
     def response_to_postgres():
         connection = connect()
         connection.sendall(bytes.fromhex("0000000804d2162f") + b"\n")  # SSLRequest; the application reads a line
-        return connection.recv(8)
+        return connection.recv(1000)
 
-    assert {response_to_postgres() for _ in range(100)} == {b"HTTP/1.1"}
+    responses = [response_to_postgres() for _ in range(100)]
+    assert all(one.startswith(b"HTTP/1.1") and b"BaseHTTP" not in one for one in responses)
     assert 'Protocol = "tcp" in the service-defaults of api' in first_finding(host, "api: .* send something else")
     assert "not HTTP" in mesh(host, "stat").output
     configure(host, "service-defaults", "api", Protocol="tcp")
-    wait_until(lambda: response_to_postgres() == b"<!DOCTYP")  # the application's own error page
+    wait_until(lambda: b"Server: BaseHTTP" in response_to_postgres())  # the application's own error page
 
 
 def test_a_burst_of_connections_reaches_the_circuit_breaker(lab, host, api):
