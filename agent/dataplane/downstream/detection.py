@@ -214,9 +214,15 @@ class Undecided(TcpAccepted):
         return not self._first and self._upstream is not None and self._upstream.established
 
     def start(self) -> None:
-        """Wait for the client's first bytes, unless a sidecar has announced HTTP in its handshake."""
-        if self.tls is not None and selects_http(self.tls.selected_alpn_protocol()):
+        """Wait for the client's first bytes, unless a sidecar has announced HTTP in its handshake.
+
+        A plain `h2` only suggests HTTP, because Consul's built-in proxy offers it for any protocol.
+        """
+        protocol = None if self.tls is None else self.tls.selected_alpn_protocol()
+        if protocol != "h2" and selects_http(protocol):
             self._become_http()
+        elif protocol == "h2" and not self._listener.has_relayed:
+            self.set_deadline(self.reactor.now + HTTP_SILENCE_S)
         else:
             self.set_deadline(self.reactor.now + self._listener.silence_s)
 
