@@ -39,9 +39,9 @@ from mesh.model.check import SERF_HEALTH_ID, Check
 from mesh.model.command import Command, CommandResult, Deregister, Register, Rejected
 from mesh.model.host_workloads import KIND_KEY, is_superseded, is_unlisted
 from mesh.model.mesh_gateways import gains_authorization, with_authorization
-from mesh.model.query import GetNodeServices, IndexedResult, ListNodeChecks, ReadOptions
+from mesh.model.query import GetNodeServices, IndexedResult, ListNodeChecks, ListServiceHealth, ReadOptions
 from mesh.model.reserved import is_unconfirmed_role
-from mesh.model.unconfirmed_roles import has_sole_role
+from mesh.model.unconfirmed_roles import TAKEN_OVER, has_healthy_rival, has_sole_role
 from mesh.names import fold
 
 FULL_SYNC_INTERVAL_S = 60.0
@@ -50,6 +50,7 @@ RETRY_S_MAX = 15.0
 FENCED_RETRY_S = 2.0
 SECOND_SYNC_S = 5.0  # the second sync is early, because the first races with the leader's registration of the node
 SERVER_APPEARED_STAGGER_S = 3.0
+TAKEN_OVER_POLL_S = 1.0  # how often the agent of a former primary reads whether the successor still has the role
 BATCH_SERVICES = 64  # services compared per batch: about 10 ms of work
 WRITES_MAX = 32  # concurrent writes, which the leader can commit together
 DENIED_RETRY_S = 2.0, 4.0  # range of the first retry delay after a permission error
@@ -132,6 +133,7 @@ class Synchronizer:
         self._deferred_until: dict[str, float] = {}
         self._denied: dict[str, _Denial] = {}
         self._unconfirmed: dict[str, Check] = {}  # by ID; see `mesh.model.unconfirmed_roles`
+        self._poll_roles_at = math.inf
         self._has_had_role = trio.Event()
         self.denials = Subscribers[[str]]()  # notified of the key, whenever a registration is denied or no longer is
         self._changed = trio.Event()
@@ -265,9 +267,19 @@ class Synchronizer:
             checks = *self._state.checks_of(""), *self._state.checks_of(service_id)
             return all(self._state.is_proven(check.check_id) for check in checks)
 
+        self._poll_roles_at = math.inf
         for check in [check for check in self._unconfirmed.values() if has_results(check.service_id)]:
+            if check.name == TAKEN_OVER and await self._has_successor(check):
+                self._poll_roles_at = self._runtime.now() + TAKEN_OVER_POLL_S
+                continue
             del self._unconfirmed[check.check_id]  # after a failure, the full sync finds it again
             await self._apply(known, Deregister(check.node, check_id=check.check_id))
+
+    async def _has_successor(self, check: Check) -> bool:
+        if (service := self._state.service(check.service_id)) is None:
+            return False
+        rows = await self._backend.read(ListServiceHealth(service.service), ReadOptions())
+        return has_healthy_rival(check.node, service, rows.value)
 
     async def _pause(self) -> None:
         """Wait until it is time to retry a failed sync.
@@ -290,7 +302,8 @@ class Synchronizer:
         if self._known is None:
             return self._full_sync_at  # nothing is written before then
         retries = (denial.retry_at for denial in self._denied.values())
-        return min((self._full_sync_at, self._handover.next_deadline(), *self._deferred_until.values(), *retries))
+        timers = self._full_sync_at, self._poll_roles_at, self._handover.next_deadline()
+        return min((*timers, *self._deferred_until.values(), *retries))
 
     def _log_failure(self, error: MeshError) -> None:
         self.failures += 1

@@ -34,9 +34,9 @@ from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, CheckStatu
 from mesh.model.command import AclDelete, Command, Deregister, Register, Transaction
 from mesh.model.discovered import proof_for, proof_in
 from mesh.model.kubernetes_services import is_from_kubernetes
-from mesh.model.query import GetNodeServices, ListNodeChecks, ListNodes
+from mesh.model.query import GetNodeServices, ListNodeChecks, ListNodes, ListServiceHealth
 from mesh.model.transaction import CheckOperation
-from mesh.model.unconfirmed_roles import unconfirmed_role_checks
+from mesh.model.unconfirmed_roles import TAKEN_OVER, has_sole_role, unconfirmed_role_check
 from mesh.names import fold
 from mesh.state import queries
 from mesh.state.store import Store
@@ -373,9 +373,16 @@ class CatalogReconciler:
         """Keep the primaries of a member that had failed out of service. An agent of PREVIOUS would not end that."""
         if agent_level(member.tags) == PREVIOUS.level or not self._has_check(serf_health(member.name, "critical")):
             return
-        if (found := queries.run(self._store, GetNodeServices(member.name)).value) is not None:
-            for check in unconfirmed_role_checks(member.name, found.services):  # singly, since one may deregister
-                await self._commit(Register(found.node, None, (check,), skip_node_update=True))
+        if (found := queries.run(self._store, GetNodeServices(member.name)).value) is None:
+            return
+        checks = queries.run(self._store, ListNodeChecks(member.name)).value
+        failed_index = next(check.modify_index for check in checks if check.check_id == SERF_HEALTH_ID)
+        taken_over = {check.service_id for check in checks if check.name == TAKEN_OVER}  # in an earlier failure
+        doubted = [one for one in found.services if has_sole_role(one) and one.service_id not in taken_over]
+        for service in doubted:  # singly, since one may deregister
+            rows = queries.run(self._store, ListServiceHealth(service.service)).value
+            check = unconfirmed_role_check(member.name, service, rows, failed_index)
+            await self._commit(Register(found.node, None, (check,), skip_node_update=True))
 
     def _is_taken(self, node: Node, names_by_id: _NamesById) -> bool:
         """Return whether another live member has the same node ID, and log an error if so.

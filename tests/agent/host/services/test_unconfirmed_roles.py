@@ -13,8 +13,8 @@ from agent.system.runtime import Runtime
 from mesh.agent_levels import AGENT_LEVEL, PREVIOUS
 from mesh.errors import InvalidRequest, Unreachable
 from mesh.gossip.members import Member
-from mesh.model.catalog import Node
-from mesh.model.command import COMMAND_CODEC
+from mesh.model.catalog import Node, Service
+from mesh.model.command import COMMAND_CODEC, Register
 from mesh.model.last_resort import rank_of
 from mesh.model.query import ListServiceHealth
 from mesh.state import queries
@@ -147,6 +147,48 @@ async def test_a_primary_that_gossip_has_wrongly_failed_returns_without_a_full_s
         await cluster.gossip("alive")
         await trio.sleep(0.1)
         assert cluster.healthy() == [True, True]
+
+
+async def register_other(cluster, tag):
+    await cluster.backend.apply(Register(Node("db2", "10.0.0.2"), Service(service_id="pg", service="pg", tags=(tag,))))
+
+
+@pytest.mark.parametrize("end", ["demotion", "failback", "new registration"])
+async def test_a_former_primary_with_passing_checks_stays_out_beside_its_successor(cluster, autojump_clock, end):
+    async with cluster.agent() as state:
+        await cluster.register(state)
+        await register_other(cluster, "replica")
+        await cluster.gossip("failed")
+        await register_other(cluster, "primary")
+        await cluster.gossip("alive")
+        await trio.sleep(100)
+        assert cluster.healthy()[:2] == [False, True]
+    await cluster.gossip("failed")
+    await cluster.gossip("alive")
+    async with cluster.agent() as state:
+        report(state, "passing")
+        await trio.sleep(100)
+        assert cluster.healthy()[:2] == [False, True]
+        if end == "failback":
+            await register_other(cluster, "replica")
+        elif end == "demotion":
+            await cluster.register(state, PRIMARY | {"Tags": ["replica"]})
+        else:
+            await state.remove_service("pg")
+            await trio.sleep(0.1)
+            await cluster.register(state)
+        await trio.sleep(1.1)
+        assert cluster.healthy() == [True, True, True]
+
+
+async def test_an_instance_that_shared_its_tag_before_its_agent_failed_returns(cluster, autojump_clock):
+    async with cluster.agent() as state:
+        await cluster.register(state)
+        await register_other(cluster, "primary")
+        await cluster.gossip("failed")
+        await cluster.gossip("alive")
+        await trio.sleep(0.1)
+        assert cluster.healthy() == [True, True, True]
 
 
 @pytest.mark.parametrize(("tag", "level"), [("v2", AGENT_LEVEL), ("primary", PREVIOUS.level)])
