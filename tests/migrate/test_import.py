@@ -382,7 +382,29 @@ def test_the_comparison_finds_what_changed_in_consul_during_the_import(world, mo
     monkeypatch.setattr("agent.cli.migrate.consul._print_result", change)
     output = world.run(*world.api(), "-verbose", "-skip=entries").stdout
     assert f"Missing token {uuid_of(30)}\nMissing key late\n" in output
-    assert f"token {uuid_of(31)}: Consul deleted it during the import" in output
+    assert f"token {uuid_of(31)}: Consul has deleted it since it was imported" in output
+
+
+def test_a_repeated_import_deletes_revoked_tokens_and_with_overwrite_the_other_access(world):
+    def exists(path):
+        return world.mesh.request("GET", path)[0] == 200
+
+    policy = "/v1/acl/policy/" + world.consul.write("/v1/acl/policy", {"Name": "former"})["ID"]
+    revoked, own = f"/v1/acl/token/{uuid_of(32)}", f"/v1/acl/token/{uuid_of(33)}"
+    world.consul.write("/v1/acl/token", {"AccessorID": uuid_of(32)})
+    world.mesh.write("/v1/acl/token", {"AccessorID": uuid_of(33)})
+    arguments = *world.api(), "-skip=entries"
+    world.run(*arguments)
+    for path in (policy, revoked):
+        world.consul.write(path, None, "DELETE")
+
+    assert f"{uuid_of(32)}: deleted, because" in world.run(*arguments, "-dry-run").stdout
+    assert exists(revoked)
+    repeated = world.run(*arguments)
+    assert (repeated.exit_code, exists(revoked), exists(policy)) == (2, False, True)
+    assert "import again with -overwrite to delete it" in repeated.stdout
+    world.run(*arguments, "-overwrite")
+    assert (exists(policy), exists(own)) == (False, True)
 
 
 def test_conflicts_do_not_widen_access_unnoticed(world):

@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 from agent.integrations.migrate.archive import open_snapshot
 from agent.integrations.migrate.cluster import Cluster
 from agent.integrations.migrate.defaults import consul_acl_default, mesh_acl_default
-from agent.integrations.migrate.receipts import servers_of, writing_receipts
+from agent.integrations.migrate.receipts import read_receipts, servers_of, writing_receipts
 from agent.integrations.migrate.restrictions import (
     delete_placeholders,
     deny_calls,
@@ -20,18 +20,20 @@ from agent.integrations.migrate.restrictions import (
 )
 from agent.integrations.migrate.source import (
     ACLS_DISABLED,
+    names_in,
     other_tenants,
     read_items,
     require_readable,
     require_same_permissions,
 )
 from agent.integrations.migrate.spool import Spool, open_spool
-from agent.integrations.migrate.target import write_items
+from agent.integrations.migrate.target import delete_items, write_items
 from agent.integrations.migrate.target.entries import restricts_calls, timeout_entries
 from mesh.errors import MeshError, Refused
 from mesh.migrate.consul.bindings import BOUND_KINDS, may_restrict_logins
 from mesh.migrate.consul.identities import has_merged_scopes
 from mesh.migrate.consul.items import ACL_KINDS, Body, Item, Kind, Result, shown_name
+from mesh.migrate.consul.ledger import digest
 from mesh.migrate.consul.objects import dependencies
 from mesh.migrate.consul.report import EXAMPLES_MAX, LABELS, Tally
 from mesh.migrate.consul.snapshot import SnapshotReader
@@ -41,6 +43,7 @@ from mesh.model.config_entry import SERVICE_INTENTIONS
 Progress = Callable[[str, int, int], None]
 """A callback with the current activity, the number of objects done, and their total (0 if it is unknown)."""
 
+_ACCESS_KINDS: Final[tuple[Kind, ...]] = (*ACL_KINDS, "entry")
 _KEPT_GRANTS: Final = (
     "Mesh keeps its own version of some policies or roles, so imported tokens and logins may have more permissions "
     "than in Consul; -overwrite replaces them"
@@ -104,7 +107,9 @@ class Import:
             origin = self._read(spool)
             self._check(spool, origin)
             self.report.has_begun_writing = not options.dry_run
+            self._delete_former_copies(spool, ("token",))  # first, since a new token may have the same secret
             self._pass(spool, self.report.written, is_comparison=False)
+            self._delete_former_copies(spool, [kind for kind in reversed(_ACCESS_KINDS) if kind != "token"])
             if options.dry_run:
                 return
             if isinstance(self._source, Path):
@@ -112,7 +117,7 @@ class Import:
                 return
             with open_spool(options.kinds) as again:
                 self._read_again(self._source, spool, again)
-                self._compare(again, _deleted_objects(spool, again))
+                self._compare(again)
 
     def _require_mesh(self) -> None:
         if self._mesh.call("GET", "/v1/acl/mode", accept=(404,)).status_code == 404:
@@ -202,11 +207,32 @@ class Import:
         if origin.intention_default in may_deny and agent["DebugConfig"].get("DefaultIntentionPolicy") == "allow":
             warnings.append(f"Mesh allows a call that no intention covers, and {consul}; set default_intention_policy")
 
-    def _compare(self, spool: Spool, deleted: Iterable[tuple[Kind, str]] = ()) -> None:
+    def _former_copies(self, spool: Spool, kind: Kind) -> list[str]:
+        """Return the names of the objects that an import has copied from this source, and that the source now lacks."""
+        if kind not in spool.kinds:
+            return []
+        copied = {key for one in read_receipts(self._mesh, kind, self._servers).values() for key in one.digests}
+        copied.difference_update(digest(item.name) for item in spool.items(kind))
+        return [name for name in names_in(self._mesh, kind) if digest(name) in copied] if copied else []
+
+    def _delete_former_copies(self, spool: Spool, kinds: Iterable[Kind]) -> None:
+        """Delete revoked tokens, and with `overwrite` all kinds. A snapshot may predate the last import."""
+        options = self._options
+        for kind in kinds:
+            if options.overwrite or (kind == "token" and not isinstance(self._source, Path)):
+                names = self._former_copies(spool, kind)
+                planned = [Result(name, "deleted") for name in names]
+                for result in planned if options.dry_run else delete_items(self._mesh, kind, names):
+                    shown = Result(shown_name(kind, result.name), "updated", "deleted, because Consul has deleted it")
+                    self.report.written.add(kind, shown if result.outcome == "deleted" else result)
+
+    def _compare(self, spool: Spool) -> None:
         tally = Tally()
         self._pass(spool, tally, is_comparison=True)
-        for kind, name in deleted:
-            tally.add(kind, Result(name, "conflict", "Consul deleted it during the import; delete it in Mesh too"))
+        reason = "Consul has deleted it since it was imported; import again with -overwrite to delete it"
+        for kind in _ACCESS_KINDS:
+            for name in self._former_copies(spool, kind):
+                tally.add(kind, Result(_display_name(spool, kind, name), "conflict", reason))
         self.report.compared = tally
 
     def _pass(self, spool: Spool, tally: Tally, *, is_comparison: bool) -> None:
@@ -296,16 +322,6 @@ def _lost_auth_methods(spool: Spool) -> list[str]:
     """Return the auth methods that the source's binding rules refer to, and that the source lacks."""
     used = {name for rule in spool.items("binding-rule") for _, name in dependencies(rule)}
     return sorted(used.difference(method.name for method in spool.items("auth-method")))
-
-
-def _deleted_objects(first: Spool, second: Spool) -> Iterator[tuple[Kind, str]]:
-    """Yield the ACL objects and config entries that only the first read had. Their copies may still grant access."""
-    for kind in (one for one in first.kinds if one in (*ACL_KINDS, "entry")):
-        remaining = {hash(item.name) for item in second.items(kind)}
-        copied = (item for item in first.items(kind) if not (item.skip or item.problem))
-        yield from (
-            (kind, _display_name(first, kind, item.name)) for item in copied if hash(item.name) not in remaining
-        )
 
 
 def _merged_scopes(spool: Spool) -> list[str]:

@@ -59,11 +59,10 @@ def writing_receipts(mesh: Cluster, kind: Kind, servers: Collection[str]) -> Ite
     writer.flush()
 
 
-def read_receipts(consul: Cluster, mesh: Cluster, kind: Kind) -> dict[str, Receipt]:
-    """Return the receipts for imports from this Consul cluster, by key. Imports from other clusters are left out."""
+def read_receipts(mesh: Cluster, kind: Kind, servers: Collection[str]) -> dict[str, Receipt]:
+    """Return the receipts for imports from the Consul cluster with these servers, by key."""
     response = mesh.call("GET", f"/v1/kv/{receipts_prefix(kind)}", None, {"recurse": ""}, accept=(404,))
     if response.status_code == 404:
         return {}
     found = {one.key: decode_receipt(one.key, one.value or b"") for one in mesh.decoded(response, list[_Stored])}
-    servers = servers_of(consul)
     return {key: receipt for key, receipt in found.items() if receipt.is_from(servers)}

@@ -307,3 +307,25 @@ _READERS: Final[Mapping[Kind, Callable[[Cluster], Iterator[Item]]]] = {
     "query": _queries,
     "node": _nodes,
 }
+
+
+def names_in(cluster: Cluster, kind: Kind) -> list[str]:
+    """List the names of a cluster's objects, if possible without reading each of them."""
+    if kind == "node":
+        return [item.name for item in external_nodes(cluster)]
+    if kind == "key":
+        return key_names(cluster)
+    names = []
+
+    def note(name: str, index: int) -> bool:
+        del index
+        names.append(name)
+        return False
+
+    for _ in read_items(cluster, kind, note):
+        pass
+    return names
+
+
+def external_nodes(cluster: Cluster) -> list[Item]:
+    return [item for item in read_items(cluster, "node") if not item.skip]

@@ -1,7 +1,7 @@
-"""Receipts: an import's record of the objects that it has copied, which a later mirror takes over.
+"""Receipts: an import's record of the objects that it has copied, which a later import or mirror reads.
 
-Without them, an object that Consul deletes between the import and the mirror's start would look like one of Mesh's
-own, and stay. A receipt is small and never changes, so an import needs neither a lock nor memory for all names.
+Without them, an object that Consul deletes after the import would look like one of Mesh's own,
+and stay. A receipt is small and never changes, so an import needs neither a lock nor memory for all names.
 """
 
 import hashlib

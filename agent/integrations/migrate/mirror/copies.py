@@ -6,7 +6,7 @@ from typing import Final
 import msgspec
 
 from agent.integrations.migrate.cluster import Cluster
-from agent.integrations.migrate.receipts import read_receipts
+from agent.integrations.migrate.receipts import read_receipts, servers_of
 from agent.integrations.migrate.source import read_node
 from agent.integrations.migrate.target import delete_items, write_items
 from agent.integrations.migrate.target.keys import LOCKED_CODE
@@ -43,7 +43,7 @@ class CopiedObjects:
 
     def adopt_imported(self, consul: Cluster) -> None:
         """Move the objects of an import's receipts into the ledger, so that deletions in Consul reach them."""
-        receipts = read_receipts(consul, self._mesh, self._kind)
+        receipts = read_receipts(self._mesh, self._kind, servers_of(consul))
         for receipt in receipts.values():
             for key in receipt.digests:
                 if self.ledger.version(key) is None:

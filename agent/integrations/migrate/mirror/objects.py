@@ -10,7 +10,6 @@ from collections import Counter
 from collections.abc import Iterable, Mapping
 from typing import Final, NamedTuple
 
-from agent.integrations.migrate.cluster import Cluster
 from agent.integrations.migrate.mirror.copies import CopiedObjects
 from agent.integrations.migrate.mirror.exclusions import read_exclusions
 from agent.integrations.migrate.mirror.history import Indexes, pause, record_indexes, require_unpaused
@@ -18,7 +17,14 @@ from agent.integrations.migrate.mirror.key_tree import KeyTree
 from agent.integrations.migrate.mirror.lock import Term
 from agent.integrations.migrate.mirror.pairing import Pair
 from agent.integrations.migrate.mirror.streams import Pass
-from agent.integrations.migrate.source import ABSENT_KEY, INTENTIONS_PATH, key_names, read_index, read_items
+from agent.integrations.migrate.source import (
+    ABSENT_KEY,
+    INTENTIONS_PATH,
+    external_nodes,
+    names_in,
+    read_index,
+    read_items,
+)
 from agent.integrations.migrate.target.entries import restricts_calls, timeout_entries
 from mesh.errors import Code
 from mesh.migrate.consul.bindings import BOUND_KINDS, may_restrict_logins, unsafe_methods
@@ -71,28 +77,6 @@ class _Changes(NamedTuple):
     items: list[Item]
     deleted: set[int]
     rules: tuple[Item, ...] = ()
-
-
-def names_in(cluster: Cluster, kind: Kind) -> list[str]:
-    """List the names of a cluster's objects, if possible without reading each of them."""
-    if kind == "node":
-        return [item.name for item in _external_nodes(cluster)]
-    if kind == "key":
-        return key_names(cluster)
-    names = []
-
-    def note(name: str, index: int) -> bool:
-        del index
-        names.append(name)
-        return False
-
-    for _ in read_items(cluster, kind, note):
-        pass
-    return names
-
-
-def _external_nodes(cluster: Cluster) -> list[Item]:
-    return [item for item in read_items(cluster, "node") if not item.skip]
 
 
 class ObjectStream:
@@ -234,7 +218,7 @@ class ObjectStream:
 
         found: Iterable[Item]
         if kind == "node":
-            found = [item for item in _external_nodes(self._pair.consul) if is_wanted(item.name, item.index)]
+            found = [item for item in external_nodes(self._pair.consul) if is_wanted(item.name, item.index)]
         elif kind == "entry":
             entries = with_default_timeouts(
                 read_items(self._pair.consul, kind),

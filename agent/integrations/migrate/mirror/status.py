@@ -9,9 +9,9 @@ import msgspec
 from agent.integrations.migrate.cluster import Cluster
 from agent.integrations.migrate.mirror.catalog import read_catalog
 from agent.integrations.migrate.mirror.lock import SESSION_NAME, SESSION_TTL_S, Report, read_lock
-from agent.integrations.migrate.mirror.objects import OBJECT_STREAMS, names_in
+from agent.integrations.migrate.mirror.objects import OBJECT_STREAMS
 from agent.integrations.migrate.mirror.pairing import acl_problems, require_product, roots_of, sidecar_problems
-from agent.integrations.migrate.source import locked_keys
+from agent.integrations.migrate.source import locked_keys, names_in
 from mesh.errors import Refused
 from mesh.migrate.consul.catalog_mirror import copy_name
 from mesh.migrate.consul.items import KINDS, MIRROR_KEY_PREFIX, shown_name

@@ -39,8 +39,7 @@ class Store:
                 receipts.add(result)
 
     def read(self, servers=("a", "b")):
-        consul = cluster(lambda _: httpx.Response(200, json=[{"ID": one} for one in servers]))
-        return {key for one in read_receipts(consul, self.mesh, "token").values() for key in one.digests}
+        return {key for one in read_receipts(self.mesh, "token", servers).values() for key in one.digests}
 
 
 def test_only_deletable_copies_of_consuls_objects_are_recorded():
