@@ -111,6 +111,7 @@ class Memory:
         self._minutes: deque[tuple[int, Reading]] = deque(maxlen=MINUTES + 1)  # keyed by Unix minute
         self._last_at: dict[Edge, float] = {}  # in Unix time
         self._flows: dict[Edge, Flow] = {}
+        self._called_earlier: set[str] = set()  # the destinations in the counters that a previous agent has read
         self.unix_offset_s = 0.0  # Unix time minus monotonic time
 
     def take(self, workers: Mapping[int, Shown], now: float, unix_s: float) -> None:
@@ -133,6 +134,7 @@ class Memory:
             self._counters[worker] = {row.key: row.counts for row in shown.rows}
             self._open[worker] = [row for row in shown.rows if row.open or row.stalled.ages]
             # Without `is_new`, the counts may be from any time while the agent was down.
+            self._called_earlier.update(fold(row.destination) for row in (() if is_new else shown.rows))
             instances.add(shown.instances if is_new else ())
             for service, rows in shown.routes if is_new else ():
                 routes.setdefault(fold(service), []).extend(rows)
@@ -239,6 +241,13 @@ class Memory:
             )
             for minute, reading in self._minutes
         }
+
+    def recorded_from(self, service: str = "") -> int:
+        """Return the first minute that has all of this host's calls to `service`, or 0 if it is not known to call it."""
+        first = int((self._first_read_at + self.unix_offset_s) // 60)
+        if service in self._called_earlier or (not service and self._called_earlier):
+            return first + 1
+        return first if any(service in ("", fold(edge[1])) for edge in self._last_at) else 0
 
     @property
     def last_at(self) -> Mapping[Edge, float]:

@@ -12,7 +12,7 @@ from mesh.names import fold
 from mesh.traffic_metrics.counts import NONE_STALLED, NOTHING, Counts, Stalled
 from mesh.traffic_metrics.egress import EgressKey, EgressRow, add_rows
 from mesh.traffic_metrics.instances import InstanceMetrics, InstanceSum
-from mesh.traffic_metrics.memory import Edge, ExportFailure, Memory
+from mesh.traffic_metrics.memory import MINUTES, Edge, ExportFailure, Memory
 from mesh.traffic_metrics.routes import RouteCounts, merge_routes
 from mesh.traffic_metrics.trends import Trend
 
@@ -76,6 +76,7 @@ class TrafficMetrics(msgspec.Struct, frozen=True):
     """A report of traffic metrics, from one agent or merged from several.
 
     `edges` is the traffic by caller and service. `minutes` is the totals per minute, keyed by minutes since the epoch.
+    An agent's restart erases its history, so the minutes before `recorded_from` may lack calls.
     `certificate_ends` is the Unix time of each service's earliest certificate expiry. `silent` is the list of instances
     whose application is not listening. `instances` are those of the services in which one has a problem.
     """
@@ -93,6 +94,7 @@ class TrafficMetrics(msgspec.Struct, frozen=True):
     mix_ms: dict[str, float] = {}  # by service; see `trends.mix_ms`
     denied_requests: tuple[DeniedRequests, ...] = ()
     key_failures: tuple[KeyFailure, ...] = ()
+    recorded_from: int = 0
 
 
 def build_report(memory: Memory, asked: MetricsRequest) -> TrafficMetrics:
@@ -103,7 +105,8 @@ def build_report(memory: Memory, asked: MetricsRequest) -> TrafficMetrics:
     if asked.routes:
         return TrafficMetrics(routes=memory.routes(fold(asked.service), asked.window_s))
     if not asked.window_s:
-        return TrafficMetrics(minutes=memory.minutes(fold(asked.service)))
+        service = fold(asked.service)
+        return TrafficMetrics(minutes=memory.minutes(service), recorded_from=memory.recorded_from(service))
     covered_s, counts = memory.window(asked.window_s)
     covered_s, still_open, stalled = covered_s or math.inf, memory.open, memory.stalled
     edges = []
@@ -122,6 +125,7 @@ class MetricsSum:
     def __init__(self) -> None:
         self._edges: dict[Edge, EdgeMetrics] = {}
         self._minutes: dict[int, Counts] = {}
+        self._recorded_from = 0
         self._ends: dict[str, float] = {}
         self._silent: list[Silent] = []
         self._export_failures: list[ExportFailure] = []
@@ -145,6 +149,7 @@ class MetricsSum:
             edges[key] = _sum(edges[key], edge) if key in edges else edge
         for minute, counts in report.minutes.items():
             minutes[minute] = minutes.get(minute, NOTHING) + counts
+        self._recorded_from = max(self._recorded_from, report.recorded_from)
         for service, end in report.certificate_ends.items():
             ends[service] = min(end, ends.get(service, end))
         self._silent += report.silent
@@ -178,6 +183,7 @@ class MetricsSum:
             export_failures=tuple(self._export_failures),
             denied_requests=tuple(self._denied_requests),
             key_failures=tuple(self._key_failures),
+            recorded_from=self._recorded_from,
         )
         if self._egress is None:
             return merged
@@ -191,6 +197,20 @@ def merge_reports(answers: Iterable[TrafficMetrics]) -> TrafficMetrics:
     for one in answers:
         reports.add(one)
     return reports.total()
+
+
+def chart_minutes(metrics: TrafficMetrics) -> dict[int, Counts | None]:
+    """Return consecutive minutes, with None for each in which calls may have been made, but none is on record."""
+    if not metrics.minutes:
+        return {}
+    last = max(metrics.minutes)
+    earliest = last - MINUTES + 1
+    first = earliest if metrics.recorded_from > earliest else max(earliest - 1, min(metrics.minutes))
+    chart: dict[int, Counts | None] = {}
+    for minute in range(first, last + 1):
+        counts = metrics.minutes.get(minute)
+        chart[minute] = None if counts is None or (counts.is_empty and minute < metrics.recorded_from) else counts
+    return chart
 
 
 def with_relayed_denials(edges: Iterable[EdgeMetrics]) -> list[EdgeMetrics]:

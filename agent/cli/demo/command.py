@@ -345,7 +345,7 @@ class Demo:
             return bool(traffic["Suspects"])
 
         def has_normal(history: dict[str, Any]) -> bool:
-            return any(minute["Requests"] >= _CANARY_REQUESTS for minute in history["Minutes"][:-1])
+            return any((minute["Requests"] or 0) >= _CANARY_REQUESTS for minute in history["Minutes"][:-1])
 
         self._print_step("An incident follows within a minute, once Mesh knows the normal latency; watch the web UI")
         try:

@@ -24,7 +24,7 @@ def load(shop):
 
     def has_normal():
         counts = [minute["Requests"] for minute in read(shop, "history?service=warehouse")["Minutes"][-3:]]
-        return len(counts) == 3 and min(counts) > 0
+        return len(counts) == 3 and all(counts)
 
     with customers(shop) as started:
         wait_until(has_normal, timeout_s=300, interval_s=POLL_S)

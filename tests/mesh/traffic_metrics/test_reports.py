@@ -17,6 +17,7 @@ from mesh.traffic_metrics.report import (
     TrafficMetrics,
     build_report,
     by_destination,
+    chart_minutes,
     merge_reports,
     with_relayed_denials,
 )
@@ -69,6 +70,21 @@ def test_counts_from_before_an_agent_restart_cause_no_spike():
     memory.take({1: shown(counted(1_000_000), lived_s=86400.0)}, 10.0, 10.0)
     memory.take({1: shown(counted(1_000_005), lived_s=86410.0)}, 20.0, 20.0)
     assert memory.window(60.0)[1][WEB_API].requests == 5
+
+
+def test_a_restart_leaves_a_gap_only_for_the_services_that_its_host_calls():
+    restarted, other = Memory(), Memory()
+    for at in range(0, 300, 10):
+        other.take({1: shown()}, float(at), 6000.0 + at)
+        if at >= 200:
+            restarted.take({1: shown(counted(40, 40), lived_s=9000.0 + at)}, float(at), 6000.0 + at)
+
+    def chart(service):
+        reports = (build_report(memory, MetricsRequest(0.0, service)) for memory in (restarted, other))
+        return [counts and counts.requests for counts in chart_minutes(merge_reports(reports)).values()]
+
+    assert chart("API") == chart("") == [None] * 59 + [0]
+    assert chart("db") == [0] * 5
 
 
 def test_removing_one_of_two_instances_causes_no_spike():

@@ -47,13 +47,14 @@ from mesh.model.destinations import is_label_of, split_label
 from mesh.model.summary import CatalogSummary
 from mesh.names import fold
 from mesh.traffic_metrics.catalog import Catalog, catalog_of
-from mesh.traffic_metrics.counts import percentile
+from mesh.traffic_metrics.counts import Counts, percentile
 from mesh.traffic_metrics.memory import WINDOW_S_MAX
 from mesh.traffic_metrics.report import (
     EdgeMetrics,
     MetricsRequest,
     TrafficMetrics,
     by_destination,
+    chart_minutes,
     shown_counts,
     with_relayed_denials,
     without_denied_failures,
@@ -193,15 +194,16 @@ class Traffic(TypedDict):
 
 
 class Minute(TypedDict):
-    """The traffic metrics for the minute that starts at `At`."""
+    """The traffic metrics for the minute that starts at `At`. All its numbers are null if it has no data."""
 
     At: Annotated[str, "The start of the minute"]
-    Requests: Annotated[int, "The number of requests, or connections for TCP"]
-    Failed: Annotated[int, "The number that failed"]
-    Denied: Annotated[int, "The number denied by intentions"]
+    Requests: Annotated[int | None, "The number of requests, or connections for TCP"]
+    Failed: Annotated[int | None, "The number that failed"]
+    Denied: Annotated[int | None, "The number denied by intentions"]
     P99Ms: Annotated[float | None, "The 99th percentile latency in milliseconds; null with too few requests"]
-    BytesSent: Annotated[int, "The bytes that callers sent over TCP connections"]
-    BytesReceived: Annotated[int, "The bytes that callers received over TCP connections"]
+    BytesSent: Annotated[int | None, "The bytes that callers sent over TCP connections"]
+    BytesReceived: Annotated[int | None, "The bytes that callers received over TCP connections"]
+    IsPartial: NotRequired[Annotated[bool, "True if calls may be missing, because a caller's agent has started since"]]
 
 
 class HistoryChange(TypedDict):
@@ -216,7 +218,7 @@ class HistoryChange(TypedDict):
 
 
 class History(TypedDict):
-    """The traffic and changes of the last hour. Minutes without data are omitted. Changes are listed newest first."""
+    """The traffic and changes of the last hour. Changes are listed newest first."""
 
     Missing: list[str]
     Minutes: Annotated[list[Minute], "The traffic of each minute"]
@@ -385,20 +387,12 @@ class TrafficMetricsApi(Endpoints):
         service, authorizer = request.params.get("service"), request.rights
         may_count = _may_read(authorizer, service) if service else authorizer.allows_all("service", "read")
         gathered = await self._gather(MetricsRequest(0.0, service)) if may_count else EdgesGathered((), (), ())
-        changes = (await self._journal()).changes
+        changes, metrics = (await self._journal()).changes, _metrics_of(gathered)
         json_form: History = {
             "Missing": _missing_nodes(gathered, request.rights),
             "Minutes": [
-                {
-                    "At": rfc3339(minute * 60.0),
-                    "Requests": max(counts.requests, counts.denied, counts.failed_at_either_end),
-                    "Failed": counts.failed_at_either_end,
-                    "Denied": counts.denied,
-                    "P99Ms": _percentiles(counts.latencies)[1],
-                    "BytesSent": counts.bytes_sent,
-                    "BytesReceived": counts.bytes_received,
-                }
-                for minute, counts in _metrics_of(gathered).minutes.items()
+                _minute(minute, counts, is_partial=minute < metrics.recorded_from)
+                for minute, counts in chart_minutes(metrics).items()
             ],
             "Changes": [
                 {
@@ -422,6 +416,21 @@ def window_of(request: ApiRequest) -> int:
     if not WINDOW_S_MIN <= window_s <= WINDOW_S_MAX:
         raise InvalidRequest(f"the query parameter window must be {WINDOW_S_MIN} to {WINDOW_S_MAX:.0f} seconds")
     return window_s
+
+
+def _minute(minute: int, counts: Counts | None, *, is_partial: bool) -> Minute:
+    row: Minute = {
+        "At": rfc3339(minute * 60.0),
+        "Requests": None if counts is None else max(counts.requests, counts.denied, counts.failed_at_either_end),
+        "Failed": None if counts is None else counts.failed_at_either_end,
+        "Denied": None if counts is None else counts.denied,
+        "P99Ms": None if counts is None else _percentiles(counts.latencies)[1],
+        "BytesSent": None if counts is None else counts.bytes_sent,
+        "BytesReceived": None if counts is None else counts.bytes_received,
+    }
+    if is_partial and counts is not None:
+        row["IsPartial"] = True
+    return row
 
 
 def _missing_keys(metrics: TrafficMetrics, service: str, authorizer: AclAuthorizer) -> list[MissingKeys]:

@@ -118,6 +118,14 @@ async def test_metrics_that_a_token_may_not_read_are_omitted():
     assert (await ask("/v1/mesh/history", rights=authorizer, signals=minutes))["Minutes"] == []
 
 
+async def test_the_minutes_that_a_restarted_agent_has_lost_are_null_or_partial():
+    signals = TrafficMetrics(minutes={97: Counts(), 98: Counts(3), 99: Counts(), 101: Counts(5)}, recorded_from=99)
+    minutes = (await ask("/v1/mesh/history", "service=api", signals=signals))["Minutes"]
+    assert [minute["Requests"] for minute in minutes] == [None] * 56 + [3, 0, None, 5]
+    assert [minute["At"] for minute in minutes if minute.get("IsPartial")] == ["1970-01-01T01:38:00Z"]
+    assert set(minutes[0].values()) == {"1970-01-01T00:42:00Z", None}
+
+
 async def test_applications_that_do_not_listen_are_shown_only_to_their_readers():
     signals = TrafficMetrics(silent=(Silent("api", "n1", "127.0.0.1:80"), Silent("db", "n1", "127.0.0.1:81")))
     api, db = ({"Service": one.service, "Node": "n1", "Address": one.address} for one in signals.silent)
