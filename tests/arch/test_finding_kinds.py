@@ -6,9 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind, index_by_code
+from mesh.findings.finding import Finding
 from mesh.findings.kinds import KINDS
 from mesh.findings.reference import reference
 
@@ -27,7 +27,7 @@ def sources():
 def undeclared_findings(text):
     """Return the expressions that create a finding without a kind, or replace its code."""
     nodes = list(ast.walk(ast.parse(text)))
-    imports = (node for node in nodes if isinstance(node, ast.ImportFrom) and node.module.endswith(".checks.finding"))
+    imports = (node for node in nodes if isinstance(node, ast.ImportFrom) and node.module == "mesh.findings.finding")
     names = {alias.asname or alias.name for node in imports for alias in node.names if alias.name == "Finding"}
     constructors = {*names, *(f"{name}._make" for name in names), "finding.Finding"}
     found = []
@@ -55,14 +55,14 @@ def test_no_module_creates_a_finding_without_a_kind(sources):
     ],
 )
 def test_findings_without_a_kind_are_found(expression, is_found):
-    text = f"from agent.interfaces.analysis.checks.finding import Finding\n{expression}"
+    text = f"from mesh.findings.finding import Finding\n{expression}"
     assert bool(undeclared_findings(text)) == is_found
 
 
 def test_only_the_findings_of_other_processes_have_a_code_as_a_string(sources):
     users = {path for path, text in sources.items() if "received_finding(" in text}
-    receivers = (f"{CHECKS}/{name}.py" for name in ("finding", "cluster", "kubernetes"))
-    assert users == set(receivers)
+    receivers = (f"{CHECKS}/{name}.py" for name in ("cluster", "kubernetes"))
+    assert users == {*receivers, "mesh/findings/finding.py", "mesh/kubernetes/resources/analysis.py"}
 
 
 def test_kinds_are_declared_in_one_module(sources):

@@ -9,8 +9,8 @@ from typing import Final
 import click
 
 from agent.cli.common.output import printable
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.errors import nearest
+from mesh.findings.finding import Finding
 from mesh.findings.kinds import KINDS
 
 _TYPO_SIMILARITY: Final = 0.85  # a value this close to a code is hardly the name of a service

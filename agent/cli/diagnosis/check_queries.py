@@ -14,7 +14,6 @@ from agent.cli.common.installation import offline_advice, unknown_stored_token
 from agent.cli.diagnosis import host_findings
 from agent.common.http.api_client import is_filtered
 from agent.interfaces.analysis.checks.cluster import AgentSelf
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.traffic import Call
 from agent.interfaces.analysis.examination.queries import (
     SELF,
@@ -27,6 +26,7 @@ from agent.interfaces.analysis.examination.queries import (
 from agent.interfaces.analysis.traffic_metrics import FailingHop
 from mesh.errors import OUTAGES, Code
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.model.catalog import EXTERNAL_SOURCE
 from mesh.model.host_workloads import KIND_KEY
 

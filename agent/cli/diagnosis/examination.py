@@ -11,12 +11,12 @@ from agent.interfaces.analysis.checks import (
     cluster,
     connection,
 )
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.suspects import with_known_causes
 from agent.interfaces.analysis.examination.run import AgentExamination
 from agent.system.init_system import has_systemd
 from mesh.findings import kinds
 from mesh.findings.declaration import SERVERS_TOPIC
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_ref
 
 _FIRST_RESPONSE_S: Final = 20.0  # the agent may first wait 7 s for a server that knows the token

@@ -25,10 +25,10 @@ from agent.integrations.workloads.units.drop_ins import read_definitions
 from agent.interfaces.analysis.checks.cluster import AgentSelf, list_names
 from agent.interfaces.analysis.checks.connection import check_own_host
 from agent.interfaces.analysis.checks.expiry import check_expiry
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.system.process import EXPIRY_FILE
 from mesh.errors import ConfigError, MeshError
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 
 _AGENT_EFFECT: Final = "this host gets no new rules, and its containers cannot start"
 _ROOT_EFFECT: Final = "new calls to this host's containers fail, and its containers and units cannot start"

@@ -21,13 +21,13 @@ from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, p
 from agent.cluster.gossip.servers import CLUSTER_TAG
 from agent.common.config.documents import NOTIFICATIONS_FILE
 from agent.interfaces.analysis.checks.cluster import Member
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.examination.run import STALE_S, current_claims, is_reporting, revision_of
 from agent.migrations.root.check_history import migrate_history
 from agent.system.files import replace_file
 from mesh.errors import Refused, Unreachable, format_count
 from mesh.findings import kinds
 from mesh.findings.declaration import CLUSTER_TOPIC, SERVERS_TOPIC
+from mesh.findings.finding import Finding
 from mesh.notifications import Claim, History, Problem, after_run, format_topics, narrow_topic
 from mesh.paging import assign_incidents, due_events, watch_incidents
 

@@ -36,6 +36,7 @@ def preview(
     from agent.integrations.kubernetes.preview import read_snapshot
     from mesh.errors import MeshError
     from mesh.kubernetes.outsiders import preview as effects
+    from mesh.kubernetes.outsiders.reporting import event_reason
 
     if not config_file.exists():
         raise click.ClickException(
@@ -49,7 +50,7 @@ def preview(
         raise click.ClickException(printable(str(error))) from error
     if output_format == "json":
         rows = [
-            {"Object": one.title, "Reason": one.reason, "Text": one.text, "Fix": one.fix, "Code": one.problem.code}
+            {"Object": one.title, "Reason": event_reason(one), "Text": one.text, "Fix": one.fix, "Code": one.code}
             for one in result.findings
         ]
         print_json({"Pods": result.pod_count, "Findings": rows, "Notes": result.notes})

@@ -13,11 +13,12 @@ from agent.integrations.kubernetes.context import Context
 from agent.integrations.kubernetes.informer import Informer, Pending
 from agent.system.logs.repeats import RepeatedLog
 from mesh.errors import Unreachable
+from mesh.findings.finding import Finding
 from mesh.kubernetes.catalog import KUBERNETES
 from mesh.kubernetes.enrollment.index import WorkloadIndex
 from mesh.kubernetes.outsiders.closed_ports import all_findings
-from mesh.kubernetes.outsiders.finding import FINDINGS_KEY, Finding, findings_node
 from mesh.kubernetes.outsiders.policy_objects import NETWORK_POLICY, NetworkPolicy
+from mesh.kubernetes.outsiders.reporting import FINDINGS_KEY, as_check, check_id, findings_node, warning_events
 from mesh.kubernetes.outsiders.snapshot import Snapshot
 from mesh.model.catalog import EXTERNAL_SOURCE
 
@@ -61,8 +62,8 @@ async def report_findings(context: Context, index: WorkloadIndex) -> None:
                 )
                 found = await trio.to_thread.run_sync(all_findings, snapshot, abandon_on_cancel=True)
                 pause_s = min(max(PAUSE_S, PAUSE_FACTOR * (trio.current_time() - began)), AGAIN_S)
-                for one in found:
-                    context.events.warn(one.kind, one.subject, one.reason, f"{one.text}. Fix: {one.fix}")
+                for event in warning_events(found, snapshot):
+                    context.events.warn(event.kind, event.subject, event.reason, event.message)
                 try:
                     await _store(context.agent, findings_node(context.config.cluster_name), found[:STORED_MAX])
                 except (AgentError, Unreachable) as error:
@@ -73,7 +74,7 @@ async def report_findings(context: Context, index: WorkloadIndex) -> None:
 
 async def _store(agent: AgentClient, node: str, found: Sequence[Finding]) -> None:
     stored = {one.id for one in await agent.get(f"/v1/health/node/{node}", list[_Check])}
-    wanted = {one.check_id: one.check(node) for one in found}
+    wanted = {check_id(one): as_check(one, node) for one in found}
     if stored == wanted.keys():
         return
     if not wanted:

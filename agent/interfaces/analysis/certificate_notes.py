@@ -2,9 +2,9 @@
 
 from collections.abc import Iterable, Iterator
 
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.ca.key_pairs import revocation_warning, validity_warning
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import entry_ref
 from mesh.gateways.certificates import material_in
 from mesh.model.config_entry import ConfigEntry

@@ -12,13 +12,13 @@ from agent.cluster.state.chain_check import offload, stored_entries
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.common.http.messages import ApiRequest
 from agent.common.rpc.calls import EdgesGatherCall, ListPairsCall
-from agent.interfaces.analysis.checks.finding import list_names
 from agent.interfaces.analysis.cut_egress import egress_warnings
 from agent.interfaces.analysis.dry_run import Proposal, dry_run, entries_after
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.stored_pairs import read_pairs
 from mesh.effective.lifted_restrictions import is_mesh_wide, lifted_restrictions
 from mesh.errors import MeshError
+from mesh.findings.finding import list_names
 from mesh.model.intention import WILDCARD
 from mesh.model.pairs import DAY_S
 from mesh.model.query import ListIntentions, ReadOptions

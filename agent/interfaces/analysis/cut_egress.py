@@ -3,11 +3,11 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from agent.interfaces.analysis.checks.finding import list_names
 from agent.interfaces.analysis.located import Located
 from agent.system.net.addresses import join_address
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.workload import MESH_ENTRY
+from mesh.findings.finding import list_names
 from mesh.proxyconfig.external import Egress, egress_of
 from mesh.resources.document import MESH_CONFIG
 from mesh.resources.names import meta_namespace

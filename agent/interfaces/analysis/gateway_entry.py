@@ -7,10 +7,10 @@ from urllib.parse import urlsplit
 
 from msgspec.structs import replace
 
-from agent.interfaces.analysis.checks.finding import list_names
 from agent.interfaces.analysis.gateway_state import GatewayState
 from agent.system.net.addresses import LOOPBACK, join_address
 from mesh.errors import InvalidRequest
+from mesh.findings.finding import list_names
 from mesh.gateways.hostnames import ANY_HOST, patterns_for
 from mesh.gateways.sockets import Member
 from mesh.model.ca import CaRoots

@@ -9,10 +9,10 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
-from agent.interfaces.analysis.checks.finding import NAMES_MAX, Finding
 from agent.interfaces.analysis.located import namespaces_of
 from mesh.effective.compiler import ConfigCompiler
 from mesh.findings import kinds
+from mesh.findings.finding import NAMES_MAX, Finding
 from mesh.findings.objects import source_ref
 from mesh.gateways.acme.status import certificate_conditions
 from mesh.gateways.compiler import GatewayCompiler, serves

@@ -7,9 +7,9 @@ import msgspec
 
 from agent.interfaces.analysis.admission import Admission
 from agent.interfaces.analysis.arrivals import UNKNOWN_STATUS
-from agent.interfaces.analysis.checks.finding import list_names
 from agent.interfaces.analysis.located import Located
 from agent.system.net.addresses import join_address
+from mesh.findings.finding import list_names
 from mesh.model.check import ServiceHealth
 from mesh.model.last_resort import LAST_RESORTS, rank_of
 from mesh.model.remotes import GatewayAddress, Origin, RemoteCluster

@@ -7,10 +7,10 @@ from typing import Final, cast
 from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.gateway_state import GatewayState
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import ObjectRef, source_ref
 from mesh.gateways.model import Status
 from mesh.gateways.resource_access import may_manage, may_manage_service

@@ -4,9 +4,9 @@ from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, stored_entries
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.located import Located
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import entry_ref, service_ref
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.names import ServiceRef, fold, is_service_wildcard

@@ -10,7 +10,6 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
 from agent.interfaces.analysis.admission import Admission, jwt_outcome
 from agent.interfaces.analysis.arrivals import Arrivals, Intentions, hidden_decision, strictest_decision
-from agent.interfaces.analysis.checks.finding import NAMES_MAX
 from agent.interfaces.analysis.decision_text import decision_reason
 from agent.interfaces.analysis.explanation import (
     ExplainedRequest,
@@ -31,6 +30,7 @@ from agent.interfaces.analysis.remote_calls import RemoteCalls
 from agent.interfaces.analysis.route_choice import ListenerRoutes, LocalResponse, RouteChoice
 from mesh.errors import ConfigError, InvalidRequest, ProtocolError
 from mesh.filters.access import AccessState
+from mesh.findings.finding import NAMES_MAX
 from mesh.http.head import RequestHead
 from mesh.http.path import PathRedirect
 from mesh.jwt.rules import KeySource

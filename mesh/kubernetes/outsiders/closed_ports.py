@@ -4,19 +4,19 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Final
 
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.kubernetes.enrollment.placement import Placement
 from mesh.kubernetes.enrollment.ports import containers
 from mesh.kubernetes.injection.sidecar import sources_flag
 from mesh.kubernetes.kinds import POD, SERVICE, Kind
 from mesh.kubernetes.objects import Object, Service
-from mesh.kubernetes.outsiders.finding import Finding
 from mesh.kubernetes.outsiders.network_policies import policy_findings
 from mesh.kubernetes.outsiders.open_ports import NONE, is_protected, requested_ports, service_ports
+from mesh.kubernetes.outsiders.reporting import check_id, finding_of
 from mesh.kubernetes.outsiders.snapshot import Snapshot
 from mesh.kubernetes.settings import MODE_LABEL, OPEN_PORTS, REDIRECT_CONTAINER
 from mesh.kubernetes.workload import Workload, WorkloadPort
 
-CUT_OFF: Final = "OutsideCallersCutOff"
 _UNLESS: Final = ", unless its mTLS is permissive"  # only the servers know that
 
 
@@ -28,7 +28,7 @@ def all_findings(snapshot: Snapshot) -> list[Finding]:
             found += _of_pod(placement, workload)
             for service, ports in service_ports(workload, snapshot.services):
                 found += _of_service(service, ports, workload, snapshot)
-    return sorted({one.check_id: one for one in found}.values(), key=lambda one: (one.title, one.text))
+    return sorted({check_id(one): one for one in found}.values(), key=lambda one: (one.title, one.text))
 
 
 def _of_pod(placement: Placement, workload: Workload) -> Iterator[Finding]:
@@ -38,22 +38,13 @@ def _of_pod(placement: Placement, workload: Workload) -> Iterator[Finding]:
     published = {port.container_port for port in ports if port.host_port and port.protocol == "TCP"}
     if (closed := published - reachable_ports(workload)) and not is_intended(pod):
         text = f"callers of its hostPort are cut off, because port {_listed(closed)} requires mTLS"
-        yield Finding(
-            kind=POD, subject=pod, problem=kinds.HOST_PORT_CUT_OFF, reason=CUT_OFF, text=text, fix=pod_fix(pod, closed)
-        )
+        yield finding_of(kinds.HOST_PORT_CUT_OFF, POD, pod, text, pod_fix(pod, closed))
     if placement.mode == "sidecar" and (workload.open_ports or workload.api_server_ports):
         given = [text for one in pod.spec.init_containers if one.name == REDIRECT_CONTAINER for text in one.args]
         wanted = sources_flag(workload.api_server_sources)  # without sources, it is the start of every such flag
         if not any(one == wanted if workload.api_server_ports else one.startswith(wanted) for one in given):
             text = "its sidecar cannot open the ports for callers outside the mesh, because its rules are out of date"
-            yield Finding(
-                kind=POD,
-                subject=pod,
-                problem=kinds.POD_RULES_OUTDATED,
-                reason=CUT_OFF,
-                text=text,
-                fix="recreate the pod",
-            )
+            yield finding_of(kinds.POD_RULES_OUTDATED, POD, pod, text, "recreate the pod")
 
 
 def _of_service(
@@ -70,14 +61,7 @@ def _of_service(
                 f"exclude the namespace {snapshot.config.namespace} in the webhook's namespaceSelector, or label its "
                 f"pods {MODE_LABEL}=none"
             )
-            yield Finding(
-                kind=SERVICE,
-                subject=service,
-                problem=kinds.WEBHOOK_DEADLOCK,
-                reason="WebhookDeadlock",
-                text=text,
-                fix=fix,
-            )
+            yield finding_of(kinds.WEBHOOK_DEADLOCK, SERVICE, service, text, fix)
     if is_intended(service):
         return
     reachable = reachable_ports(workload)
@@ -93,26 +77,12 @@ def _of_service(
                 "STRICT PeerAuthentication or an AuthorizationPolicy selects its pods"
             )
             fix = f"narrow that policy, or run {service_fix(service, numbers)}"
-        yield Finding(
-            kind=SERVICE,
-            subject=service,
-            problem=kinds.API_SERVER_CUT_OFF,
-            reason="ApiServerCutOff",
-            text=text,
-            fix=fix,
-        )
+        yield finding_of(kinds.API_SERVER_CUT_OFF, SERVICE, service, text, fix)
     is_exposed = service.spec.type in ("NodePort", "LoadBalancer")
     if closed and (is_exposed or service.spec.external_ips):
         way = service.spec.type if is_exposed else "externalIPs"
         text = f"callers of its {way} are cut off at port {_listed(closed)}{_UNLESS}"
-        yield Finding(
-            kind=SERVICE,
-            subject=service,
-            problem=kinds.SERVICE_PORT_CUT_OFF,
-            reason=CUT_OFF,
-            text=text,
-            fix=service_fix(service, closed),
-        )
+        yield finding_of(kinds.SERVICE_PORT_CUT_OFF, SERVICE, service, text, service_fix(service, closed))
 
 
 def _invalid_items(kind: Kind, subject: Object) -> Iterator[Finding]:
@@ -121,9 +91,7 @@ def _invalid_items(kind: Kind, subject: Object) -> Iterator[Finding]:
     for problem in problems[:1]:
         fix = f"list port numbers, separated by commas, or set it to {NONE}"
         text = f"an item of {OPEN_PORTS} has no effect: {problem}"
-        yield Finding(
-            kind=kind, subject=subject, problem=kinds.OPEN_PORTS_INVALID, reason="InvalidSettings", text=text, fix=fix
-        )
+        yield finding_of(kinds.OPEN_PORTS_INVALID, kind, subject, text, fix)
 
 
 def is_intended(subject: Object) -> bool:

@@ -9,12 +9,13 @@ from typing import Final
 import msgspec
 
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.kubernetes.enrollment.placement import Placement
 from mesh.kubernetes.kinds import POD, SERVICE, Json, Key
 from mesh.kubernetes.objects import Service
-from mesh.kubernetes.outsiders.closed_ports import CUT_OFF, is_intended, pod_fix, reachable_ports, service_fix
-from mesh.kubernetes.outsiders.finding import Finding
+from mesh.kubernetes.outsiders.closed_ports import is_intended, pod_fix, reachable_ports, service_fix
 from mesh.kubernetes.outsiders.open_ports import is_protected, service_ports
+from mesh.kubernetes.outsiders.reporting import finding_of
 from mesh.kubernetes.outsiders.snapshot import Snapshot
 
 _NEG: Final = "cloud.google.com/neg"
@@ -34,14 +35,7 @@ def declared_findings(placement: Placement, snapshot: Snapshot) -> Iterator[Find
     served = reachable | ({snapshot.config.metrics_port} if placement.mode == "sidecar" else set())
     if scraped.isdecimal() and len(scraped) <= 5 and int(scraped) not in served and not is_intended(pod):
         text = f"a Prometheus outside the mesh cannot scrape port {scraped}"
-        yield Finding(
-            kind=POD,
-            subject=pod,
-            problem=kinds.SCRAPE_CUT_OFF,
-            reason=CUT_OFF,
-            text=text,
-            fix=pod_fix(pod, [int(scraped)]),
-        )
+        yield finding_of(kinds.SCRAPE_CUT_OFF, POD, pod, text, pod_fix(pod, [int(scraped)]))
     for service, ports in service_ports(workload, snapshot.services):
         closed = [port for port in ports if port.target_port not in reachable and not is_intended(service)]
         callers = list(_callers(service, (snapshot.foreign_backends or {}).get(service.key, [])))
@@ -49,9 +43,7 @@ def declared_findings(placement: Placement, snapshot: Snapshot) -> Iterator[Find
         for name, number in cut:
             text = f"{name} is cut off at port {number}, unless it is in the mesh or mTLS is permissive"
             fix = service_fix(service, (one for _name, one in cut))
-            yield Finding(
-                kind=SERVICE, subject=service, problem=kinds.CALLER_CUT_OFF, reason=CUT_OFF, text=text, fix=fix
-            )
+            yield finding_of(kinds.CALLER_CUT_OFF, SERVICE, service, text, fix)
 
 
 def _callers(service: Service, ingresses: list[tuple[Key, object]]) -> Iterator[tuple[str, object]]:

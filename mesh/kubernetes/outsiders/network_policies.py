@@ -10,12 +10,13 @@ import msgspec
 
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
+from mesh.findings.finding import Finding
 from mesh.kubernetes.cni.rules import PROBE_SOURCE_V4, PROBE_SOURCE_V6
 from mesh.kubernetes.enrollment.placement import Placement
 from mesh.kubernetes.enrollment.ports import declared_ports
 from mesh.kubernetes.objects import Pod
-from mesh.kubernetes.outsiders.finding import Finding
 from mesh.kubernetes.outsiders.policy_objects import NETWORK_POLICY, Direction, NetworkPolicy, Rule
+from mesh.kubernetes.outsiders.reporting import finding_of
 from mesh.kubernetes.outsiders.snapshot import Snapshot
 from mesh.kubernetes.workload import PROXY_PORTS, Workload
 
@@ -145,4 +146,4 @@ def _members(placements: Sequence[Placement]) -> list[_Member]:
 
 
 def _finding(problem: FindingKind, policy: NetworkPolicy, text: str, fix: str) -> Finding:
-    return Finding(kind=NETWORK_POLICY, subject=policy, problem=problem, reason="MeshPortsBlocked", text=text, fix=fix)
+    return finding_of(problem, NETWORK_POLICY, policy, text, fix)

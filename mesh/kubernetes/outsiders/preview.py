@@ -7,6 +7,7 @@ from msgspec.structs import replace
 
 from mesh.errors import ConfigError, NotFound
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.kubernetes.enrollment.index import WorkloadIndex
 from mesh.kubernetes.enrollment.placement import Placement
 from mesh.kubernetes.injection.pod import Injector
@@ -14,8 +15,8 @@ from mesh.kubernetes.kinds import NAMESPACE, POD, Key
 from mesh.kubernetes.objects import Object, Pod, PodSpec
 from mesh.kubernetes.outsiders.closed_ports import all_findings
 from mesh.kubernetes.outsiders.declared_callers import declared_findings
-from mesh.kubernetes.outsiders.finding import Finding
 from mesh.kubernetes.outsiders.open_ports import is_protected, service_ports
+from mesh.kubernetes.outsiders.reporting import check_id, finding_of
 from mesh.kubernetes.outsiders.snapshot import Snapshot
 from mesh.kubernetes.pod_settings.selection import is_exempt
 from mesh.kubernetes.settings import MODE_LABEL, OPEN_PORTS, Mode
@@ -50,9 +51,9 @@ def preview(now: Snapshot, name: str, mode: Mode) -> Preview:
     own = [_recreated(one.pod, labelled, index, now) for one in before if one.pod.metadata.namespace == name]
     others = [one for one in before if one.pod.metadata.namespace != name]
     after = replace(now, placements=[*own, *others], namespaces={**now.namespaces, labelled.key: labelled})
-    known = {one.check_id for one in all_findings(replace(now, placements=before))}
-    found = [one for one in all_findings(after) if one.subject.key.namespace == name or one.check_id not in known]
-    found += {one.check_id: one for placement in own for one in _pod_findings(placement, after)}.values()
+    known = {check_id(one) for one in all_findings(replace(now, placements=before))}
+    found = [one for one in all_findings(after) if one.objects[0].namespace == name or check_id(one) not in known]
+    found += {check_id(one): one for placement in own for one in _pod_findings(placement, after)}.values()
     if mode == "sidecar":
         found += _admission_findings(labelled, own, after)
     notes = [*_notes(own, after), *_unchecked(name, own, after)]
@@ -62,18 +63,11 @@ def preview(now: Snapshot, name: str, mode: Mode) -> Preview:
 def _pod_findings(placement: Placement, after: Snapshot) -> Iterator[Finding]:
     if placement.rejection:
         text = f"it could not start: {placement.rejection}"
-        yield Finding(kind=POD, subject=placement.pod, problem=kinds.POD_REJECTED, reason="Rejected", text=text, fix="")
+        yield finding_of(kinds.POD_REJECTED, POD, placement.pod, text)
     for reason, text, service in placement.problems:
         if reason == "PortConflict":
             prefix = f"Service {service}: " if service else ""
-            yield Finding(
-                kind=POD,
-                subject=placement.pod,
-                problem=kinds.POD_PORT_CONFLICT,
-                reason=reason,
-                text=prefix + text,
-                fix="",
-            )
+            yield finding_of(kinds.POD_PORT_CONFLICT, POD, placement.pod, prefix + text)
     yield from declared_findings(placement, after)
 
 
@@ -83,9 +77,7 @@ def _admission_findings(namespace: Object, own: list[Placement], after: Snapshot
     if level in ("baseline", "restricted") and any(redirected or [after.config.injection.transparent_proxy]):
         text = f"its Pod Security level {level} rejects new pods, because redirection to a sidecar needs NET_ADMIN"
         fix = f"use {MODE_LABEL}=node, or the level privileged"
-        yield Finding(
-            kind=NAMESPACE, subject=namespace, problem=kinds.POD_SECURITY_REJECTS, reason="Rejected", text=text, fix=fix
-        )
+        yield finding_of(kinds.POD_SECURITY_REJECTS, NAMESPACE, namespace, text, fix)
 
 
 def _unchecked(name: str, own: list[Placement], after: Snapshot) -> Iterator[str]:

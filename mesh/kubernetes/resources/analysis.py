@@ -7,11 +7,11 @@ from typing import Final
 import msgspec
 
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, received_finding
 from mesh.findings.objects import ObjectRef, entry_ref
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Pod
 from mesh.kubernetes.resources.cluster import Cluster, Origin
-from mesh.kubernetes.resources.object_finding import ObjectFinding
 from mesh.kubernetes.resources.pod_findings import Surroundings, has_open_ports, pod_findings, unmeshed_selection
 from mesh.kubernetes.resources.redaction import Redactor
 from mesh.kubernetes.resources.wanted import Wanted
@@ -55,8 +55,11 @@ class Analyzed(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
 
 def findings_by_origin(
     applied: Iterable[Wanted], rows: Iterable[Analyzed], cluster: Cluster, pods: Sequence[Pod]
-) -> dict[Origin, tuple[ObjectFinding, ...]]:
-    """Return the findings of each object that was in effect during an analysis."""
+) -> dict[Origin, tuple[Finding, ...]]:
+    """Return the findings of each object that was in effect during an analysis.
+
+    Each text includes the fix, and is safe to show in the object's namespace.
+    """
     by_cause: dict[str, list[Analyzed]] = {}
     for row in rows:
         for cause in _causes(row) if row.code not in _SKIPPED and not _is_refuted(row, cluster, pods) else ():
@@ -101,17 +104,17 @@ def _is_about_another(row: Analyzed, name: str) -> bool:
     return fold(row.subject) != name and " " in row.subject
 
 
-def _as_shown(row: Analyzed, name: str, redactor: Redactor, wanted: Wanted, cluster: Cluster) -> ObjectFinding:
+def _as_shown(row: Analyzed, name: str, redactor: Redactor, wanted: Wanted, cluster: Cluster) -> Finding:
     """Return a row for the object with this name. Its text may refer to the subject as "it"."""
     services = [cause for cause in row.objects if cause.type == "service"]
     foreign = [ref for ref in services if redactor.is_foreign(_namespace_of(ref, wanted, cluster))]
     if foreign and row.code in _WITHOUT_DETAILS:
-        return ObjectFinding(code=row.code, text=_WITHOUT_DETAILS[row.code].format(foreign[-1]))
+        return received_finding(row.code, "", _WITHOUT_DETAILS[row.code].format(foreign[-1]), "")
     text = f"{row.subject}: {row.text}" if _is_about_another(row, name) else row.text
     if advice := row.advice if redactor.is_mesh_wide else _advice_for_team(row):
         text = f"{text}. Fix: {advice}"
     is_conflict = any(cause.type == "resource" and redactor.is_foreign(cause.namespace) for cause in row.objects)
-    return ObjectFinding(code=row.code, text=redactor.redact(text, map(str, services), is_conflict=is_conflict))
+    return received_finding(row.code, "", redactor.redact(text, map(str, services), is_conflict=is_conflict), "")
 
 
 def _advice_for_team(row: Analyzed) -> str:

@@ -8,6 +8,7 @@ from contextlib import suppress
 from mesh.authz.bypasses import ADD_PODS
 from mesh.errors import ConfigError
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.kubernetes.enrollment.placement import service_account
 from mesh.kubernetes.enrollment.ports import port_aliases, target_port
 from mesh.kubernetes.kinds import Json, Key
@@ -16,7 +17,6 @@ from mesh.kubernetes.pod_settings import keys
 from mesh.kubernetes.pod_settings.selection import has_container, other_proxy
 from mesh.kubernetes.resources.cluster import Cluster, objects_at, values_at
 from mesh.kubernetes.resources.fallbacks import CLIENT_TLS_PATHS
-from mesh.kubernetes.resources.object_finding import ObjectFinding
 from mesh.kubernetes.resources.references import misspelled_names, ports_of_services, wrong_service_ports
 from mesh.kubernetes.resources.services import unlisted_ports
 from mesh.kubernetes.resources.wanted import Wanted
@@ -55,27 +55,27 @@ class Surroundings:
         return self._cluster._replace(services=services), pods
 
 
-def pod_findings(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Iterator[ObjectFinding]:
+def pod_findings(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Iterator[Finding]:
     """Yield the problems of a valid resource that the servers cannot know."""
     kind = _FINDING_KINDS.get(wanted.origin.kind, kinds.NO_PORT)
-    yield from (ObjectFinding(code=kind.code, text=text) for text in _problems(wanted, cluster, pods))
+    yield from (Finding.of(kind, text) for text in _problems(wanted, cluster, pods))
     yield from wrong_service_ports(wanted, cluster)
     yield from misspelled_names(wanted, cluster, pods)
     if wanted.origin.kind == "DestinationRule":  # the servers check the selectors of policies
-        yield from (ObjectFinding(code=kinds.NO_WORKLOAD.code, text=text) for text in _unmatched_selector(wanted, pods))
+        yield from (Finding.of(kinds.NO_WORKLOAD, text) for text in _unmatched_selector(wanted, pods))
     elif named := _policy_ports(wanted):
         own = (pod for pod in _selected(wanted, pods) if pod.metadata.namespace == wanted.origin.key.namespace)
         yield from ports_of_services(named, [pod for pod in own if GATEWAY_LABEL not in pod.metadata.labels], cluster)
 
 
-def unmeshed_selection(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> ObjectFinding | None:
+def unmeshed_selection(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Finding | None:
     """Return the cause if a resource for which the servers find no proxy selects pods that are ready."""
     if "spec" not in wanted.candidates[0].manifest or not any(pod.is_ready for pod in _governed(wanted, cluster, pods)):
         return None
     text = f"it is not enforced, because the pods that it selects are outside the mesh. Fix: {ADD_PODS}"
     if label := _istio_label(wanted.origin.key.namespace, cluster):
         text = f"{text}. The label {label} counts only if the chart's injection.followLabelsOf has istio"
-    return ObjectFinding(code=kinds.NO_WORKLOAD.code, text=text)
+    return Finding.of(kinds.NO_WORKLOAD, text)
 
 
 def unserved_namespace(namespace: str, cluster: Cluster, pods: Sequence[Pod]) -> Iterator[str]:

@@ -10,12 +10,12 @@ from typing import Final
 
 from mesh.errors import format_list, nearest
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.kubernetes.enrollment.placement import service_account
 from mesh.kubernetes.enrollment.ports import target_port
 from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.objects import Pod
 from mesh.kubernetes.resources.cluster import Cluster, objects_at, values_at
-from mesh.kubernetes.resources.object_finding import ObjectFinding
 from mesh.kubernetes.resources.wanted import Wanted
 from mesh.names import fold, split_qualified_name
 from mesh.resources.gateway_api.parents import ROUTE_KINDS
@@ -30,7 +30,7 @@ _PORT_SETTINGS: Final = ("trafficPolicy.portLevelSettings", "subsets.trafficPoli
 _INGRESS_BACKENDS: Final = ("defaultBackend.service", "rules.http.paths.backend.service")
 
 
-def wrong_service_ports(wanted: Wanted, cluster: Cluster) -> Iterator[ObjectFinding]:
+def wrong_service_ports(wanted: Wanted, cluster: Cluster) -> Iterator[Finding]:
     """Yield each port that a Service with one port lacks. The servers report those of a Service with several."""
     namespace = wanted.origin.key.namespace
     for key, port in dict.fromkeys(_named_ports(wanted.origin.kind, namespace, wanted.candidates[0].manifest)):
@@ -40,7 +40,7 @@ def wrong_service_ports(wanted: Wanted, cluster: Cluster) -> Iterator[ObjectFind
         (only,) = service.spec.ports
         if port not in (only.port, only.name) and not service.is_headless:
             text = f"the Service {key} has no port {port}. Fix: use its port {only.port}"
-            yield ObjectFinding(code=kinds.NO_PORT.code, text=text)
+            yield Finding.of(kinds.NO_PORT, text)
 
 
 def _named_ports(kind: str, namespace: str, manifest: Json) -> Iterator[tuple[Key, object]]:
@@ -68,7 +68,7 @@ def _service_of(host: object, namespace: str) -> Iterator[Key]:
         yield Key(given or namespace, name)
 
 
-def ports_of_services(named: Collection[str], selected: Sequence[Pod], cluster: Cluster) -> Iterator[ObjectFinding]:
+def ports_of_services(named: Collection[str], selected: Sequence[Pod], cluster: Cluster) -> Iterator[Finding]:
     """Yield each port of a policy that is a Service's, and not that of the selected pods of its namespace."""
     targets: dict[str, set[int]] = {}
     pods = {frozenset(pod.metadata.labels.items()): pod for pod in selected}.values()
@@ -86,10 +86,10 @@ def ports_of_services(named: Collection[str], selected: Sequence[Pod], cluster: 
                 f"the port {number} is that of a Service, but a policy matches the pod's port. "
                 f"Fix: use {format_list(sorted(own), 5, ' or ')}"
             )
-            yield ObjectFinding(code=kinds.NEVER_MATCHES.code, text=text)
+            yield Finding.of(kinds.NEVER_MATCHES, text)
 
 
-def misspelled_names(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Iterator[ObjectFinding]:
+def misspelled_names(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> Iterator[Finding]:
     """Yield the likely misspellings in the kinds whose names the servers do not check."""
     namespace = wanted.origin.key.namespace
     keys = {key for key in _named_services(wanted) if key.namespace == namespace and key not in cluster.services}
@@ -101,7 +101,7 @@ def misspelled_names(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> I
         is_workload = any(f"{pod.metadata.name}-".startswith(f"{name}-") for pod in own)
         if not is_workload and (close := _intended(name, known)):
             text = f"the namespace has no Service or service account {name}. Fix: did you mean {close}?"
-            yield ObjectFinding(code=kinds.UNREGISTERED_SERVICE.code, text=text)
+            yield Finding.of(kinds.UNREGISTERED_SERVICE, text)
 
 
 def _named_services(wanted: Wanted) -> Iterator[Key]:

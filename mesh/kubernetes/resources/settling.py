@@ -10,12 +10,12 @@ from typing import Final
 
 import msgspec
 
+from mesh.findings.finding import Finding
 from mesh.kubernetes.resources.cluster import Origin
-from mesh.kubernetes.resources.object_finding import ObjectFinding
 
 HOLD_S: Final = 20.0  # a replaced pod is in the catalog again by then, even if it is not ready
 
-Findings = tuple[ObjectFinding, ...]
+Findings = tuple[Finding, ...]
 
 
 class _Settled(msgspec.Struct, frozen=True, kw_only=True):
@@ -23,7 +23,7 @@ class _Settled(msgspec.Struct, frozen=True, kw_only=True):
 
     version: str = ""
     shown: Findings | None = None
-    changes_at: Mapping[ObjectFinding, float] = {}  # for the findings in which the latest analysis differs
+    changes_at: Mapping[Finding, float] = {}  # for the findings in which the latest analysis differs
 
 
 class SettledFindings:
@@ -32,7 +32,7 @@ class SettledFindings:
     def __init__(self) -> None:
         self._objects: dict[Origin, _Settled] = {}
 
-    def receive_analysis(self, found: Mapping[Origin, tuple[str, Sequence[ObjectFinding]]], now: float) -> bool:
+    def receive_analysis(self, found: Mapping[Origin, tuple[str, Sequence[Finding]]], now: float) -> bool:
         """Take the version and the findings of every object. Return whether the result of `of` has changed."""
         before = self._results()
         self._objects = {
@@ -60,7 +60,7 @@ class SettledFindings:
         return {origin: (state.version, state.shown) for origin, state in self._objects.items()}
 
 
-def _settle(former: _Settled, version: str, latest: Sequence[ObjectFinding], now: float) -> _Settled:
+def _settle(former: _Settled, version: str, latest: Sequence[Finding], now: float) -> _Settled:
     is_edited = version != former.version
     shown = set(former.shown or ())
     if is_edited:
@@ -69,4 +69,5 @@ def _settle(former: _Settled, version: str, latest: Sequence[ObjectFinding], now
     shown ^= {finding for finding, at in changes_at.items() if at <= now}
     pending = {finding: at for finding, at in changes_at.items() if at > now}
     is_undecided = pending and not shown and (is_edited or former.shown is None)
-    return _Settled(version=version, shown=None if is_undecided else tuple(sorted(shown)), changes_at=pending)
+    ordered = tuple(sorted(shown, key=lambda finding: (finding.code, finding.text)))
+    return _Settled(version=version, shown=None if is_undecided else ordered, changes_at=pending)

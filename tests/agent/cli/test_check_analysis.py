@@ -6,10 +6,10 @@ import pytest
 from agent.cli.diagnosis.check import is_failure, sort_findings
 from agent.common.definitions.resources import read_resources
 from agent.interfaces.analysis.checks.cluster import Analyzed, check_policies
-from agent.interfaces.analysis.checks.finding import Finding, merged
 from agent.interfaces.analysis.checks.ignored_settings import ignored_settings
 from mesh.causes import no_effect
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, merged
 from mesh.findings.objects import ObjectRef, node_ref, service_ref
 from mesh.resources import review
 from mesh.resources.caveats import Caveat

@@ -12,12 +12,12 @@ from agent.cli.diagnosis.check_queries import Queries
 from agent.interfaces.analysis.checks import cluster, connection
 from agent.interfaces.analysis.checks.cluster import AgentSelf, Analyzed, Health, Member, Overview, Server, Service
 from agent.interfaces.analysis.checks.connection import Gauge, Metrics, check_connection
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.pod_network import CatalogInstance
 from agent.interfaces.analysis.checks.servers import check_raft_membership
 from agent.interfaces.analysis.checks.traffic import Call, ExternalCalls, ObservedEgress, check_egress, check_traffic
 from agent.interfaces.analysis.traffic_metrics import EdgeRow, InstanceRow, Silent, Traffic
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 
 ALIVE, FAILED = 1, 4
 CLIENT = Member("c1", ALIVE, {"role": "node"})

@@ -14,16 +14,16 @@ from agent.cli.diagnosis.check import check, is_failure, sort_findings
 from agent.cli.diagnosis.examination import Examination
 from agent.cli.diagnosis.notifications import as_problem
 from agent.interfaces.analysis.checks import cluster
-from agent.interfaces.analysis.checks.finding import OBJECTS_MAX, Finding
 from agent.interfaces.analysis.checks.kubernetes import StoredFinding, check_kubernetes
 from agent.interfaces.analysis.checks.traffic import check_traffic
 from agent.interfaces.analysis.examination.run import revision_of
 from agent.interfaces.analysis.traffic_metrics import Traffic
 from mesh.findings import kinds
+from mesh.findings.finding import OBJECTS_MAX, Finding
 from mesh.findings.objects import kubernetes_ref, node_ref, service_ref
 from mesh.kubernetes.kinds import POD
 from mesh.kubernetes.objects import Metadata, Object
-from mesh.kubernetes.outsiders import finding as controller
+from mesh.kubernetes.outsiders import reporting
 from mesh.model.check import SERF_HEALTH_NAME
 
 OVERVIEW = cluster.Overview(tuple(cluster.Service(name, 0, 1, "") for name in ("api", "web", "batch", "cron")))
@@ -143,10 +143,8 @@ POD_REF = kubernetes_ref("Pod", "shop", "web")
 )
 def test_a_controllers_finding_keeps_its_code_and_object_in_the_catalog(check_id, code, objects):
     pod = Object(metadata=Metadata(name="web", namespace="shop"))
-    reported = controller.Finding(
-        kind=POD, subject=pod, problem=kinds.SCRAPE_CUT_OFF, reason="", text="text", fix="fix"
-    )
-    row = reported.check("node") | ({"CheckID": check_id} if check_id else {})
+    reported = reporting.finding_of(kinds.SCRAPE_CUT_OFF, POD, pod, "text", "fix")
+    row = reporting.as_check(reported, "node") | ({"CheckID": check_id} if check_id else {})
     (found,) = check_kubernetes([msgspec.convert(row, StoredFinding)])
     assert found.shown == ("services", "Pod shop/web", "warning", "text", "fix")
     assert (found.code, found.objects) == (code, objects)

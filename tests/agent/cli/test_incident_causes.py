@@ -7,12 +7,12 @@ from agent.cli.diagnosis.check import is_failure, sort_findings
 from agent.cli.diagnosis.notifications import as_problem
 from agent.cli.observability import traffic_view
 from agent.interfaces.analysis.checks import cluster, workloads
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.suspects import with_known_causes
 from agent.interfaces.analysis.checks.traffic import check_traffic
 from agent.interfaces.analysis.traffic_metrics import Traffic
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_ref
 from mesh.model.acl import Rule
 from mesh.model.change import ServiceSince

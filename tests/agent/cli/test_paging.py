@@ -18,10 +18,10 @@ from agent.cli.diagnosis.paging_services import _KEY_ATTRIBUTES, keeps_incidents
 from agent.cli.diagnosis.receivers import Receivers, compose_message, deliver, format_advice, page
 from agent.cluster.gossip.servers import CLUSTER_TAG, NOTIFY_TAG
 from agent.interfaces.analysis.checks.cluster import Member
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.api.local.notifications import _CLAIMS
 from mesh.errors import Unreachable
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_refs, service_ref
 from mesh.paging import WATCH_RUNS
 from tests.support.host.sizes import sized

@@ -15,6 +15,7 @@ from mesh.kubernetes.outsiders.closed_ports import all_findings
 from mesh.kubernetes.outsiders.policy_objects import NetworkPolicy
 from mesh.kubernetes.outsiders.preview import preview
 from mesh.kubernetes.outsiders.rejections import Rejections
+from mesh.kubernetes.outsiders.reporting import event_reason
 from mesh.kubernetes.outsiders.snapshot import Snapshot
 from mesh.kubernetes.resources.cluster import Cluster
 from mesh.kubernetes.resources.ingress import IngressObjects
@@ -140,7 +141,7 @@ def test_an_upgraded_installation_opens_nothing_and_names_both_fixes():
     objects = (pod(), service("api", HTTPS), registration(API_SERVICE, spec=TARGET))
     assert not workload(*objects, open_api_server_ports=False).open_ports
     (found,) = findings(*objects, open_api_server_ports=False)
-    assert (found.title, found.reason) == ("Service shop/api", "ApiServerCutOff")
+    assert (found.title, event_reason(found)) == ("Service shop/api", "ApiServerCutOff")
     assert "APIService op" in found.text
     assert "openApiServerPorts=true" in found.fix
     assert found.fix.endswith("service api mesh/open-ports=443")
@@ -172,7 +173,7 @@ def test_a_host_port_without_a_service_is_opened_by_the_pods_annotation():
 def test_an_invalid_port_of_a_pod_or_a_service_is_reported_and_opens_nothing(value):
     for objects in ((annotated(pod(), value),), (pod(), annotated(service("api", HTTP), value))):
         assert not workload(*objects).open_ports
-        assert [one.reason for one in findings(*objects)] == ["InvalidSettings"]
+        assert [event_reason(one) for one in findings(*objects)] == ["InvalidSettings"]
 
 
 @pytest.mark.parametrize(
@@ -203,7 +204,7 @@ def test_a_webhook_that_mesh_needs_and_that_needs_mesh_is_reported(fields, is_re
     rules = [{"operations": ["CREATE"], "apiGroups": ["*"], "resources": ["pods"]}]
     webhook = registration(webhooks=[{"clientConfig": TARGET, "rules": rules, **fields}])
     found = findings(pod(), service("api", HTTPS), own_pod("node"), webhook)
-    assert [one.reason for one in found] == ["WebhookDeadlock"] * is_reported
+    assert [event_reason(one) for one in found] == ["WebhookDeadlock"] * is_reported
 
 
 @pytest.mark.parametrize(
@@ -340,7 +341,7 @@ def test_a_preview_reports_a_pod_security_level_that_forbids_redirection(pods):
 
 def test_a_preview_warns_of_an_application_on_the_proxys_port():
     result = previewed(pod(app={"ports": [{"containerPort": 15001}]}))
-    assert ([one.reason for one in result.findings], result.notes) == (["PortConflict"], [])
+    assert ([event_reason(one) for one in result.findings], result.notes) == (["PortConflict"], [])
 
 
 def test_a_preview_lists_what_it_did_not_check():

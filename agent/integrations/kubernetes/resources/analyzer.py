@@ -11,9 +11,9 @@ from agent.common.http.api_client import AgentError
 from agent.integrations.kubernetes.context import Context
 from agent.system.logs.repeats import RepeatedLog
 from mesh.errors import Unreachable
+from mesh.findings.finding import Finding
 from mesh.kubernetes.resources.analysis import Analyzed, findings_by_origin
 from mesh.kubernetes.resources.key_failures import key_failure_rows
-from mesh.kubernetes.resources.object_finding import ObjectFinding
 from mesh.kubernetes.resources.settling import SettledFindings
 from mesh.kubernetes.resources.wanted import Wanted
 
@@ -42,7 +42,7 @@ class Analyzer:
         if len(applied) != len(self._settled) or not all(is_known):
             self._is_due.set()
 
-    def findings(self, wanted: Wanted) -> tuple[ObjectFinding, ...] | None:
+    def findings(self, wanted: Wanted) -> tuple[Finding, ...] | None:
         """Return the findings of an entry, or None while those of its current version are not known."""
         return self._settled.of(wanted.origin, wanted.candidates[0].version)
 

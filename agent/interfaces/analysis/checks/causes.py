@@ -6,8 +6,8 @@ from itertools import product
 
 from msgspec.structs import replace
 
-from agent.interfaces.analysis.checks.finding import OBJECTS_MAX, Finding
 from mesh.effective.config import EffectiveConfig
+from mesh.findings.finding import OBJECTS_MAX, Finding
 from mesh.findings.objects import ObjectRef, label_ref, source_ref
 from mesh.traffic.chain import ChainTarget
 from mesh.traffic.effective import ServiceConfig

@@ -9,13 +9,13 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.cluster.gossip.servers import SERVER_ROLE
-from agent.interfaces.analysis.checks.finding import Finding, received_finding
 from agent.interfaces.analysis.traffic_metrics import Traffic
 from agent.system.compile_advice import GAIN
 from mesh.causes import Cause
 from mesh.errors import format_count, format_list
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind, Level
+from mesh.findings.finding import Finding, received_finding
 from mesh.findings.objects import ObjectRef, node_ref, node_refs, service_ref, service_refs
 from mesh.model import check
 from mesh.model.agent_tls import AgentRole

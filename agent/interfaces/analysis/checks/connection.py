@@ -7,10 +7,10 @@ import msgspec
 
 from agent.cluster.gossip.servers import CLUSTER_TAG, JOIN_TOKEN_ADVICE, REPLICA_TAG, SERVER_ROLE
 from agent.interfaces.analysis.checks.cluster import AgentSelf, Member, check_leader, list_names
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.system.init_system import INSTALLED_DATA_DIR
 from mesh.causes import Cause
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_refs
 from mesh.names import bracketed
 

@@ -5,10 +5,10 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.traffic_metrics import DeniedRow, Traffic
 from mesh.findings import kinds
 from mesh.findings.declaration import Level
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import node_refs, service_ref
 from mesh.names import fold
 

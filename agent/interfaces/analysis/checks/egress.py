@@ -7,10 +7,10 @@ from collections.abc import Iterator, Mapping, Sequence
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.gateway_entry import gateway_views
 from agent.interfaces.analysis.gateway_state import GatewayState
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import ObjectRef, intentions_ref, service_ref, service_refs, source_ref
 from mesh.model.intention import Intention
 from mesh.model.query import ListIntentions, ReadOptions

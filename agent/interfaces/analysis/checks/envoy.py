@@ -4,12 +4,12 @@ from collections.abc import Iterator, Sequence
 from contextlib import suppress
 
 from agent.cluster.gossip.servers import ENVOY_TAG
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
 from mesh.authz.rules import SourceRule, source_rules
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError, Refused
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import entry_ref, service_refs
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.names import fold

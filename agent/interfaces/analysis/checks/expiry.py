@@ -5,8 +5,8 @@ from datetime import datetime, timedelta
 from typing import Final
 
 from agent.interfaces.analysis.checks.cluster import AgentSelf
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import service_ref
 
 PUBLIC_WARNING_S: Final = 90 * 86400

@@ -5,7 +5,6 @@ from contextlib import suppress
 from functools import partial
 from typing import NamedTuple
 
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.workloads import Workload, Workloads
 from mesh.authz.connections import callable_services, deciding_destinations
 from mesh.errors import ConfigError
@@ -13,6 +12,7 @@ from mesh.filters.ext_authz import CONSUL_EXTENSION, ExtAuthzProvider
 from mesh.filters.ext_authz.consul import Extension, extensions_of, has_extension
 from mesh.filters.ext_authz.render import provider_label
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import ObjectRef, entry_ref, intentions_ref, service_ref
 from mesh.model.catalog import EDGE_KINDS, SIDECAR_KIND
 from mesh.model.config_entry import PROXY_DEFAULTS, RESOURCE, ConfigEntry

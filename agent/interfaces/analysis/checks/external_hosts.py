@@ -2,10 +2,10 @@
 
 from collections.abc import Iterator
 
-from agent.interfaces.analysis.checks.finding import OBJECTS_MAX, Finding
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.host_conflicts import host_problems
 from mesh.findings import kinds
+from mesh.findings.finding import OBJECTS_MAX, Finding
 from mesh.findings.objects import source_ref
 from mesh.resources.names import ROOT_NAMESPACE
 

@@ -8,13 +8,13 @@ from typing import Final
 from msgspec.structs import replace
 
 from agent.interfaces.analysis.caller import Caller
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.workloads import Workloads
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.http_settings import http_settings
 from mesh.errors import ConfigError
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import ObjectRef, entry_ref, service_ref, service_refs, source_ref
 from mesh.model.catalog import EXTERNAL_SOURCE, VIRTUAL_NETWORK, Service
 from mesh.model.egress import HTTPS_PORTS

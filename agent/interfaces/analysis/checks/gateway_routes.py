@@ -12,7 +12,6 @@ from agent.cluster.state.chain_check import offload
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.interfaces.analysis.arrivals import Intentions
 from agent.interfaces.analysis.checks.causes import with_definition
-from agent.interfaces.analysis.checks.finding import Finding, merged
 from agent.interfaces.analysis.checks.gateway_access import GatewayAccess
 from agent.interfaces.analysis.checks.ports import missing_port
 from agent.interfaces.analysis.checks.targets import (
@@ -27,6 +26,7 @@ from agent.interfaces.analysis.gateway_state import GatewayState
 from agent.interfaces.analysis.located import Located
 from mesh.effective.config import EffectiveConfig
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, merged
 from mesh.findings.objects import service_ref, source_ref
 from mesh.gateways.compiler import served_by
 from mesh.gateways.model import Gateway, Listener

@@ -7,7 +7,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.route_rules import (
     Hidden,
     Written,
@@ -18,6 +17,7 @@ from agent.interfaces.analysis.checks.route_rules import (
 )
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
+from mesh.findings.finding import Finding
 from mesh.findings.objects import source_ref
 from mesh.gateways.model import Listener
 from mesh.gateways.sites import is_site_route

@@ -7,12 +7,12 @@ A generated Service inherits the original's policies, but a call needs to match 
 from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.workloads import Workloads
 from mesh.authz.caller_index import CallerIndex
 from mesh.authz.policy import Policy
 from mesh.authz.rules import SourceRule
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import entry_ref
 from mesh.model.catalog import Proxy
 from mesh.model.config_entry import RESOURCE

@@ -3,8 +3,8 @@
 from collections.abc import Iterator
 
 from agent.common.definitions.resources import name_of
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import entry_ref
 from mesh.gateways.route_claims import RouteClaims
 from mesh.resources.document import document_of

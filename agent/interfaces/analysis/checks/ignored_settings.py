@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from agent.common.definitions.config_entry import entry_notices, envoy_notices
 from agent.common.definitions.resources import ignored_notes
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import entry_ref, service_ref
 from mesh.model.catalog import Service
 from mesh.model.config_entry import RESOURCE, ConfigEntry

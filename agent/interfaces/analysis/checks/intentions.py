@@ -9,12 +9,12 @@ from typing import Final
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
-from agent.interfaces.analysis.checks.finding import Finding, list_names, merged
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.authz.bypasses import Bypass, find_bypasses
 from mesh.authz.slips import intention_slips
 from mesh.errors import unregistered_service
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names, merged
 from mesh.findings.objects import intentions_ref, service_ref, service_refs
 from mesh.model.catalog import TERMINATING_KIND
 from mesh.model.intention import WILDCARD, Intention

@@ -3,8 +3,8 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_ref
 from mesh.model.duration import format_duration
 from mesh.model.internal_errors import InternalError

@@ -8,10 +8,10 @@ from msgspec.structs import replace
 
 from agent.common.parsing.notices import collect_warnings
 from agent.interfaces.analysis.checks.cluster import Member
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.system.variables import without_credentials
 from mesh.errors import ConfigError
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import ObjectRef, node_ref, service_refs
 from mesh.model.catalog import EDGE_KINDS
 from mesh.model.config_entry import ConfigEntry

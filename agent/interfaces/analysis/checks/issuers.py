@@ -2,8 +2,8 @@
 
 from collections.abc import Iterable, Iterator
 
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import service_ref
 from mesh.traffic_metrics.report import KEY_FIX, KeyFailure
 

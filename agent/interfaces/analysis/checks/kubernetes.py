@@ -4,12 +4,12 @@ from collections.abc import Iterable, Iterator
 
 import msgspec
 
-from agent.interfaces.analysis.checks.finding import Finding, received_finding
-from mesh.kubernetes.outsiders.finding import parse_check_id
+from mesh.findings.finding import Finding, received_finding
+from mesh.kubernetes.outsiders.reporting import parse_check_id
 
 
 class StoredFinding(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
-    """A health check of a node with `mesh.kubernetes.outsiders.finding.FINDINGS_KEY`."""
+    """A health check of a node with `mesh.kubernetes.outsiders.reporting.FINDINGS_KEY`."""
 
     name: str
     output: str

@@ -3,10 +3,10 @@
 from collections.abc import Container, Iterable, Iterator
 from contextlib import suppress
 
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.workloads import Workload, Workloads
 from mesh.errors import ConfigError
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import entry_ref, service_refs
 from mesh.gateways.required_logins import ACCESS_ANNOTATIONS, AUTH_URL, UNDEFINED_PROVIDER, required_logins
 from mesh.model.config_entry import RESOURCE, ConfigEntry

@@ -3,9 +3,9 @@
 from collections.abc import Iterator, Mapping
 from typing import Final
 
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.discovery.results import SIZE_BYTES_MAX
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 
 NEARLY_FULL: Final = 0.8
 _MIB: Final = 1024 * 1024

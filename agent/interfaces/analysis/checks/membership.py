@@ -7,10 +7,10 @@ from typing import Final
 import msgspec
 
 from agent.interfaces.analysis.checks.cluster import AgentsTls, list_names
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.acl.owners import grant_command
 from mesh.ca.admission import approval_command
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_refs, service_ref
 from mesh.model.agent_tls import CONTROLLER_NODES
 

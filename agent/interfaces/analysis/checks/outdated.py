@@ -6,9 +6,9 @@ from typing import Final
 
 import msgspec
 
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from mesh.errors import format_count
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import node_refs, service_ref
 from mesh.model.destinations import split_label
 from mesh.model.duration import format_duration

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from agent.interfaces.analysis.checks.cluster import list_names
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.traffic_metrics import FAILURES_MIN, EdgeRow, Traffic
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import service_ref, service_refs
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings

@@ -4,8 +4,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 from msgspec.structs import replace
 
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import intentions_ref
 from mesh.kubernetes.catalog import POD_KEY
 from mesh.kubernetes.enrollment.accounts import account_identity

@@ -20,7 +20,6 @@ from agent.interfaces.analysis.checks.ext_authz import (
     unusable_providers,
 )
 from agent.interfaces.analysis.checks.external_rules import external_effects
-from agent.interfaces.analysis.checks.finding import NAMES_MAX, OBJECTS_MAX, Finding, list_names
 from agent.interfaces.analysis.checks.generated_services import widened_originals
 from agent.interfaces.analysis.checks.host_owners import host_conflicts
 from agent.interfaces.analysis.checks.ignored_settings import ignored_settings
@@ -40,6 +39,7 @@ from mesh.effective.telemetry_conflicts import telemetry_conflicts
 from mesh.errors import ConfigError, Refused
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
+from mesh.findings.finding import NAMES_MAX, OBJECTS_MAX, Finding, list_names
 from mesh.findings.objects import entry_ref, intentions_ref
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention

@@ -6,10 +6,10 @@ from typing import Final
 import msgspec
 
 from agent.interfaces.analysis.checks.cluster import list_names
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.internal_errors import check_internal_errors
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_ref, service_ref
 from mesh.model.duration import format_duration
 from mesh.model.internal_errors import InternalError

@@ -4,9 +4,9 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.causes import Cause
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 
 
 class RemoteCluster(msgspec.Struct, rename="pascal", frozen=True):

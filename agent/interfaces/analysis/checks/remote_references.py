@@ -5,10 +5,10 @@ from collections.abc import Iterable
 from agent.cluster.state.backend import Backend
 from agent.host.sidecars.remote_reads import PEER_SERVICES
 from agent.interfaces.analysis.checks.causes import Causes
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.located import Located
 from mesh.effective.config import EffectiveConfig
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import ObjectRef, intentions_ref, label_ref
 from mesh.model.destinations import remote_label, split_label
 from mesh.model.intention import WILDCARD, Intention, split_source

@@ -5,10 +5,10 @@ from typing import Final
 
 import msgspec
 
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.errors import format_count
 from mesh.findings import kinds
 from mesh.findings.declaration import Level
+from mesh.findings.finding import Finding
 
 LAG_S_FAILING: Final = 60.0  # longer than an election or a restart takes
 

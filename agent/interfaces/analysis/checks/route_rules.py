@@ -6,9 +6,9 @@ from itertools import groupby
 import msgspec
 from msgspec.structs import replace
 
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.targets import RouteProblem
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import ObjectRef, label_ref, source_ref
 from mesh.model.match import RouteMatch
 from mesh.proxy.description import describe_match

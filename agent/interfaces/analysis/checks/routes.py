@@ -5,10 +5,10 @@ from functools import partial
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.located import Located, namespace_advice
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import service_ref, source_ref
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import RESOURCE, ConfigEntry

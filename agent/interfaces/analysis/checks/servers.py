@@ -9,10 +9,10 @@ import msgspec
 from agent.cluster.gossip.servers import SERVER_ROLE, agent_level
 from agent.interfaces.analysis.checks.cluster import Health, Member, list_names
 from agent.interfaces.analysis.checks.expiry import format_span
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.agent_levels import PREVIOUS
 from mesh.findings import kinds
 from mesh.findings.declaration import Level
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_ref, node_refs
 
 OVERDUE_S: Final = 600.0  # beyond two intervals; allows for a slow backup and for clock offsets

@@ -8,11 +8,11 @@ import msgspec
 from agent.cluster.gossip.security_tags import ACL_DEFAULT_TAG, INTENTIONS_TAG, KEY_LIST_TAG, PRIMARY_TAG
 from agent.cluster.gossip.servers import SERVER_ROLE
 from agent.interfaces.analysis.checks.cluster import AgentSelf, Member, list_names
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.acl.logins import jwt_method
 from mesh.acl.method_config import method_config
 from mesh.errors import ConfigError
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_refs
 from mesh.model.acl import AclAuthMethod
 from mesh.oidc.claims import is_from_entra

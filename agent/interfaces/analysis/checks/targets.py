@@ -5,12 +5,12 @@ from collections.abc import Mapping, Sequence
 import msgspec
 
 from agent.interfaces.analysis.checks.causes import subset_definition
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.undeclared_ports import declare_no_port, is_routable
 from agent.interfaces.analysis.located import namespace_advice
 from mesh.effective.config import EffectiveConfig
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
+from mesh.findings.finding import Finding
 from mesh.findings.objects import ObjectRef
 from mesh.model.check import ServiceHealth
 from mesh.names import short_name

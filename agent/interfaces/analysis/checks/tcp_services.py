@@ -2,10 +2,10 @@
 
 from collections.abc import Iterable, Iterator
 
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.workloads import Workload, Workloads
 from mesh.effective.http_settings import http_settings
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import entry_ref, service_ref
 from mesh.model.config_entry import ConfigEntry
 from mesh.names import fold

@@ -4,10 +4,10 @@ from collections.abc import Iterable, Iterator
 from contextlib import suppress
 
 from agent.interfaces.analysis.checks.ext_authz import ProviderInputs, denied_callers
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from agent.interfaces.analysis.workloads import Workload, Workloads
 from mesh.errors import ConfigError
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import ObjectRef, entry_ref, node_ref, service_ref
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.ports import AUTO

@@ -3,10 +3,10 @@
 from collections.abc import Iterator, Sequence
 
 from agent.interfaces.analysis.checks.causes import Causes, service_of
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.targets import RouteProblem, Rows
 from mesh.effective.config import EffectiveConfig
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import label_ref, source_ref
 from mesh.kubernetes.intention_gaps import is_pod_sidecar
 from mesh.kubernetes.settings import OPEN_PORTS

@@ -10,7 +10,6 @@ from typing import Final
 import msgspec
 
 from agent.interfaces.analysis.checks.cluster import Analyzed, Overview, Service, list_names
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.pod_network import FindInstances, pod_network_cause
 from agent.interfaces.analysis.checks.suspects import with_suspects
 from agent.interfaces.analysis.failing_instances import summarize
@@ -28,6 +27,7 @@ from agent.interfaces.analysis.traffic_metrics import (
 from mesh.errors import format_count
 from mesh.findings import kinds
 from mesh.findings.declaration import Level
+from mesh.findings.finding import Finding
 from mesh.findings.objects import ObjectRef, node_refs, service_ref, service_refs
 from mesh.model.destinations import is_local, split_label
 from mesh.model.duration import format_duration

@@ -9,7 +9,6 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
 from agent.interfaces.analysis.checks.causes import Causes, service_of, with_definition
 from agent.interfaces.analysis.checks.external_hosts import check_external_hosts
-from agent.interfaces.analysis.checks.finding import Finding, merged
 from agent.interfaces.analysis.checks.ports import check_ports
 from agent.interfaces.analysis.checks.remote_references import remote_problems
 from agent.interfaces.analysis.checks.targets import (
@@ -31,6 +30,7 @@ from mesh.effective.config import EffectiveConfig, require_permissive_allowed
 from mesh.effective.conflicts import conflicts, undefined_hosts
 from mesh.errors import ConfigError
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, merged
 from mesh.findings.objects import ObjectRef, entry_ref, intentions_ref, label_ref, source_ref
 from mesh.model.catalog import EDGE_KINDS, Upstream
 from mesh.model.check import ServiceHealth

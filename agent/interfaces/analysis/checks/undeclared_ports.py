@@ -5,10 +5,10 @@ from collections.abc import Iterator, Sequence
 
 import msgspec
 
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.effective.config import EffectiveConfig
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
+from mesh.findings.finding import Finding
 from mesh.findings.objects import label_ref
 from mesh.model.catalog import Service
 from mesh.model.check import ServiceHealth

@@ -5,8 +5,8 @@ from collections.abc import Iterable, Iterator, Sequence
 
 import msgspec
 
-from agent.interfaces.analysis.checks.finding import Finding, list_names
 from mesh.findings import kinds
+from mesh.findings.finding import Finding, list_names
 from mesh.findings.objects import service_ref
 from mesh.model.users import INVITED, LOGINS_MAX, META_BYTES_MAX, is_relayed_address
 

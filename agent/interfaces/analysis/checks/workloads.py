@@ -7,10 +7,10 @@ from datetime import datetime
 import msgspec
 
 from agent.interfaces.analysis.checks.cluster import list_names
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.traffic import BLOCKED_AGE_MAX, FindGateways, ObservedEgress
 from agent.interfaces.analysis.traffic_metrics import EdgeRow
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import service_ref, service_refs, workload_ref
 from mesh.model.host_workloads import WorkloadList
 from mesh.model.kubernetes_services import POD_KEY

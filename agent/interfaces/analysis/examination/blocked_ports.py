@@ -14,12 +14,12 @@ import msgspec
 from agent.cluster.gossip.servers import SERVER_ROLE
 from agent.common.http.api_basics import segment
 from agent.interfaces.analysis.checks.cluster import Member, list_names
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.examination.queries import AgentQueries
 from agent.interfaces.analysis.traffic_metrics import InstanceRow
 from agent.system.net.addresses import join_address
 from mesh.findings import kinds
 from mesh.findings.declaration import FindingKind
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_refs
 from mesh.traffic_metrics.instances import UNREACHABLE
 

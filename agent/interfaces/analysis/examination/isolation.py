@@ -8,8 +8,8 @@ from typing import Any, Final
 
 from agent.interfaces.analysis.checks import isolation
 from agent.interfaces.analysis.checks.cluster import AgentsTls, Member
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.examination.queries import AgentQueries
+from mesh.findings.finding import Finding
 from mesh.findings.objects import entry_ref, service_ref, source_ref
 from mesh.traffic.sources import Source
 

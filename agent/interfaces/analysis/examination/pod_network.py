@@ -6,8 +6,8 @@ from concurrent.futures import ThreadPoolExecutor
 from typing import Final
 
 from agent.interfaces.analysis.checks.cluster import Member, list_names
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.findings.objects import node_refs
 from mesh.kubernetes.enrollment.names import is_pod_agent
 

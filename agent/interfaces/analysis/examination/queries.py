@@ -9,12 +9,12 @@ import msgspec
 
 from agent.common.http.api_basics import ApiError, segment
 from agent.common.parsing.error_texts import missing_permission
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.pod_network import CatalogInstance
 from agent.interfaces.analysis.checks.traffic import Call
 from agent.interfaces.analysis.traffic_metrics import FailingHop, RouteRow, Routes
 from mesh.errors import Code
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.names import fold
 
 REASON_CHARS_MAX: Final = 200

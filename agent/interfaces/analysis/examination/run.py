@@ -31,7 +31,6 @@ from agent.interfaces.analysis.checks import (
 )
 from agent.interfaces.analysis.checks.denied_requests import check_denied_requests
 from agent.interfaces.analysis.checks.expiry import check_expiry
-from agent.interfaces.analysis.checks.finding import Finding
 from agent.interfaces.analysis.checks.internal_errors import check_internal_errors
 from agent.interfaces.analysis.checks.issuers import check_issuers
 from agent.interfaces.analysis.checks.lookup_cache import check_lookup_cache
@@ -46,7 +45,8 @@ from agent.interfaces.analysis.traffic_metrics import EdgeRow, Traffic
 from agent.system.net.addresses import split_address
 from mesh.acl.host_tokens import SHARED_POLICY
 from mesh.findings import kinds
-from mesh.kubernetes.outsiders.finding import FINDINGS_KEY
+from mesh.findings.finding import Finding
+from mesh.kubernetes.outsiders.reporting import FINDINGS_KEY
 from mesh.model.host_workloads import KIND_KEY, SUPERSEDED_KEY, WorkloadList
 from mesh.model.internal_errors import InternalErrors
 from mesh.model.kubernetes_services import DECLARING_KIND

@@ -17,7 +17,6 @@ from agent.common.http.request import NOT_FOUND, READ, ResponseSpec
 from agent.interfaces.analysis.admission import Admission
 from agent.interfaces.analysis.arrivals import UNKNOWN_STATUS
 from agent.interfaces.analysis.changes import TrafficChange, traffic_changes
-from agent.interfaces.analysis.checks.finding import Finding, notes_by_subject
 from agent.interfaces.analysis.checks.intentions import intention_findings, read_bypasses, write_findings
 from agent.interfaces.analysis.checks.policies import DEFAULTS_KINDS, PolicyChecks
 from agent.interfaces.analysis.cut_calls import CutCalls
@@ -46,6 +45,7 @@ from mesh.agent_levels import OlderAgents
 from mesh.authz.dry_run import replace_intentions
 from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import Code, InvalidRequest, NotFound, PermissionDenied, Position, Refused
+from mesh.findings.finding import Finding, notes_by_subject
 from mesh.findings.objects import ObjectRef
 from mesh.gateways.acme.orders import is_internal
 from mesh.gateways.ingress.preview import preview_notes

@@ -7,10 +7,10 @@ import pytest
 import trio
 
 from agent.interfaces.analysis.checks import cluster
-from agent.interfaces.analysis.checks.finding import Finding
 from mesh.acl import results
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.model.acl import Rule
 from mesh.model.command import EntriesApply
 from mesh.model.query import GetCatalogSummary

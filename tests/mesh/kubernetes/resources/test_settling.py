@@ -2,13 +2,14 @@
 
 from math import inf
 
+from mesh.findings import kinds
+from mesh.findings.finding import Finding
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.resources.cluster import Origin
-from mesh.kubernetes.resources.object_finding import ObjectFinding
 from mesh.kubernetes.resources.settling import HOLD_S, SettledFindings
 
 ROUTE = Origin("VirtualService", Key("shop", "web"))
-EMPTY, DENIED = ObjectFinding(code="no-instance", text="empty"), ObjectFinding(code="no-intention", text="denied")
+EMPTY, DENIED = Finding.of(kinds.NO_INSTANCE, "empty"), Finding.of(kinds.NO_INTENTION, "denied")
 
 
 def shown(*analyses):
