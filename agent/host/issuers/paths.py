@@ -9,6 +9,7 @@ import random
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from functools import partial
+from operator import itemgetter
 from typing import Final
 
 import trio
@@ -32,6 +33,7 @@ from mesh.ca.leaf import pem_to_der
 from mesh.ca.svid import claimed_id, read_svid
 from mesh.errors import Unreachable
 from mesh.jwt.issuer_hosts import issuer_host, issuer_port
+from mesh.jwt.proxy_keys import ProxyKeys, ProxyKeysRequest, public_part
 from mesh.jwt.rules import KeySource
 from mesh.model.catalog import SIDECAR_KIND, Proxy, Service
 from mesh.model.kubernetes_services import POD_KEY
@@ -124,6 +126,24 @@ class IssuerPaths:
             if (problem := self._key_sets.problem(source))
         )
         return tuple(dict.fromkeys(found))
+
+    def proxy_keys(self, request: ProxyKeysRequest) -> tuple[ProxyKeys, ...]:
+        """Return the public keys that a proxy has for each of its issuers, except for those of logins."""
+        serving = [
+            (inputs.service.service_id == request.proxy_id, sources)
+            for inputs, sources in self._users.values()
+            if fold(request.service)
+            in (fold(_served_by(inputs.service)), _stated_in(inputs.certificate_chain_pem).name)
+        ]
+        _is_named, sources = max(serving, key=itemgetter(0), default=(False, ()))
+        return tuple(
+            ProxyKeys(
+                source=source.anonymous, keys=keys and public_part(keys), problem=str(self._key_sets.problem(source))
+            )
+            for source in sources
+            if source.discovery != "login"
+            for keys in (self._key_sets.keys(source),)
+        )
 
     async def path(self, source: KeySource) -> MeshPath | None:
         callers = [inputs for inputs, sources in self._users.values() if source in sources]
