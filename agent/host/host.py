@@ -353,6 +353,7 @@ class Host:
             cluster_size=cluster_size,
             proxies=self._proxy_reports,
             flush_pairs=self.pairs.flush,
+            proxy_keys=self._issuers.proxy_keys,
         )
 
     def _proxy_reports(self) -> tuple[ProxySync, ...]:

@@ -23,6 +23,7 @@ from mesh.gossip.events import UserEventReceived
 from mesh.gossip.internal_queries import KeyAction
 from mesh.gossip.links import Heartbeat
 from mesh.gossip.members import Member
+from mesh.jwt.proxy_keys import ProxyKeys, ProxyKeysRequest
 from mesh.model.acl import AclKey, AclSource, AclToken, AclUpdates, Default, GatewayScope, Invitation, Registrants, Rule
 from mesh.model.agent_tls import AgentRole, AgentTrust, Approval, RecoveryKey
 from mesh.model.ca import CaConfig, IssuedLeaf
@@ -1321,6 +1322,7 @@ class EdgesRequest(msgspec.Struct, frozen=True):
     proxies: bool = False
     outdated: OutdatedRequest | None = None
     flushes_pairs: bool = False  # it asks only that the agent send a `ReportPairsCall` with its new pairs
+    proxy_keys: ProxyKeysRequest | None = None
 
 
 class EdgesPollCall(LeaderCall[EdgesRequest], frozen=True, tag="edges_poll"):
@@ -1348,6 +1350,7 @@ class EdgesPollCall(LeaderCall[EdgesRequest], frozen=True, tag="edges_poll"):
     outdated: NodeOutdated | None = None
     is_partial: bool = False  # `listeners` lacks those of some workers
     errors: tuple[InternalError, ...] = ()  # together with `proxies`
+    proxy_keys: tuple[ProxyKeys, ...] = ()
 
 
 class EdgesGathered(msgspec.Struct, frozen=True):
@@ -1361,6 +1364,7 @@ class EdgesGathered(msgspec.Struct, frozen=True):
     tapped: tuple[Tapped, ...] = ()
     proxies: tuple[NodeProxies, ...] = ()
     outdated: tuple[NodeOutdated, ...] | None = None  # None if not requested
+    proxy_keys: tuple[ProxyKeys, ...] = ()
 
 
 class EdgesGatherCall(LeaderCall[EdgesGathered], frozen=True, tag="edges_gather"):
@@ -1379,6 +1383,7 @@ class EdgesGatherCall(LeaderCall[EdgesGathered], frozen=True, tag="edges_gather"
     proxies: bool = False
     outdated: OutdatedRequest | None = None
     flushes_pairs: bool = False  # as in `EdgesRequest`
+    proxy_keys: ProxyKeysRequest | None = None  # only agents get the result
 
 
 class ReportPairsCall(LeaderCall[tuple[Pair, ...]], frozen=True, kw_only=True, tag="report_pairs"):

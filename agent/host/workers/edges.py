@@ -21,6 +21,7 @@ from agent.system.error_isolation import recent_errors
 from mesh.authz.edges import ObservedListener
 from mesh.authz.observed import MINUTES, busiest_first, merge_listeners
 from mesh.errors import LimitExceeded, MeshError, Unreachable
+from mesh.jwt.proxy_keys import ProxyKeys, ProxyKeysRequest
 from mesh.proxy.outdated import NodeOutdated, OutdatedRequest
 from mesh.proxy.sync_status import ProxySync
 from mesh.proxy.tap import TapFilter, Tapped, TapRecord, TapRequest
@@ -218,6 +219,7 @@ class EdgeReporter:
         cluster_size: Callable[[], int] = lambda: 1,
         proxies: Callable[[], tuple[ProxySync, ...]] = tuple,
         flush_pairs: Callable[[], Awaitable[bool]] | None = None,
+        proxy_keys: Callable[[ProxyKeysRequest], tuple[ProxyKeys, ...]] = lambda _request: (),
     ) -> None:
         """Create the reporter. `node` is this host's node name.
 
@@ -226,6 +228,7 @@ class EdgeReporter:
         """
         self._proxies = proxies
         self._flush_pairs = flush_pairs
+        self._proxy_keys = proxy_keys
         self._cluster_size = cluster_size
         self._backend = backend
         self._traffic = traffic
@@ -255,6 +258,10 @@ class EdgeReporter:
             return call
         if asked.flushes_pairs and self._flush_pairs is not None:
             return replace(call, is_partial=not await self._flush_pairs())
+        if asked.proxy_keys is not None:
+            return replace(
+                call, proxy_keys=self._proxy_keys(asked.proxy_keys) if asked.proxy_keys.node == self._node else ()
+            )
         if asked.proxies:
             return replace(call, proxies=self._proxies(), errors=recent_errors())
         if asked.signals is not None:

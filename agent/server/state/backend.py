@@ -266,6 +266,7 @@ class ServerBackend(RpcBackend):
             reports=visible_reports(authorizer, gathered.reports),
             outdated=gathered.outdated and visible_outdated(authorizer, gathered.outdated),
             proxies=(),  # a token reads them with ProxyStatusCall
+            proxy_keys=(),
         )
 
     def _relevant_failed_nodes(self, call: EdgesGatherCall) -> tuple[str, ...]:

@@ -125,6 +125,7 @@ class EdgeCollector:
             call.proxies,
             call.outdated,
             call.flushes_pairs,
+            call.proxy_keys,
         )
         self._responses, self._open = {}, True
         self._wake_polls()
@@ -141,6 +142,7 @@ class EdgeCollector:
         if call.outdated is not None:
             responses = [result for result in responses if result.outdated is not None]
         outdated = (result.outdated for result in responses if result.outdated is not None)
+        keys_node = call.proxy_keys and call.proxy_keys.node
         responded = tuple(result.node for result in responses)
         return EdgesGathered(
             () if call.signals or call.proxies else await _merged_listeners(responses),
@@ -151,6 +153,7 @@ class EdgeCollector:
             tuple(result.tapped for result in responses if result.tapped is not None),
             tuple(NodeProxies(sent.node, sent.proxies, sent.errors) for sent in responses if sent.proxies is not None),
             None if call.outdated is None else tuple(one for one in outdated if one.connections or one.envoys),
+            tuple(keys for sent in responses if sent.node == keys_node for keys in sent.proxy_keys),
         )
 
 
