@@ -48,10 +48,12 @@ function indexOf(response) {
  * Yield the lines of a streaming response as they arrive. Throws the same errors as `request`.
  * @param {string} path
  * @param {Options} options
+ * @param {() => void} opened called once the agent has accepted the request
  * @returns {AsyncGenerator<string>}
  */
-export async function* lines(path, options) {
+export async function* lines(path, options, opened = () => {}) {
   const response = await send("GET", path, options);
+  opened();
   const reader = /** @type {ReadableStream<Uint8Array>} */ (response.body).getReader();
   const decoder = new TextDecoder();
   let rest = "";
