@@ -205,7 +205,7 @@ def chart_minutes(metrics: TrafficMetrics) -> dict[int, Counts | None]:
         return {}
     last = max(metrics.minutes)
     earliest = last - MINUTES + 1
-    first = earliest if metrics.recorded_from > earliest else max(earliest - 1, min(metrics.minutes))
+    first = earliest if metrics.recorded_from > max(0, earliest) else max(earliest - 1, min(metrics.minutes))
     chart: dict[int, Counts | None] = {}
     for minute in range(first, last + 1):
         counts = metrics.minutes.get(minute)
