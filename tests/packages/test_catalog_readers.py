@@ -128,6 +128,7 @@ def test_no_request_or_scrape_fails_while_services_join_and_the_guide_reaches_a_
     host.require("mesh service add ledger -unit ledger -port 7002 -open-port -yes")
     for name in PORTS:
         host.eventually(f"mesh service run web {CURL} {name}", 'caller="web"')
+    assert "web" not in host.require("mesh service run web mesh catalog services").split()  # a command has no port
     wait_for_discovery(host)
     host.require("systemctl stop visitor")
     assert set(host.require("cat /srv/visits").splitlines()) == {"cart 200", "ledger 200"}

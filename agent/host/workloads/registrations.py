@@ -90,9 +90,9 @@ class UnitRegistrations:
         return node.address in self._resolved.get(address, ()) or is_this_host(address, node)
 
     def link(self, workload_id: str, spec: WorkloadSpec, *, claims_port: bool) -> Link:
-        candidates = self._of_service(spec.service)
         if spec.kind == "command":
-            return Link(is_unlisted=bool(candidates))  # discovery must not return a command, which has no port
+            return Link(is_unlisted=True)  # discovery must not return a command, which has no port
+        candidates = self._of_service(spec.service)
         if not spec.joins_registration:
             return Link(
                 claim=_claim(spec, "") if claims_port else "", hint=next(self._separate(spec, candidates), None)
