@@ -4,16 +4,17 @@ Every inbound listener gets its rules from `port_access`. `mesh explain` and the
 listeners. `mesh.authz.shared_port` has the precedence among a pod's intentions.
 """
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
 from mesh.authz import SourceRule, source_rules
 from mesh.authz.peers import DEFAULT_PRECEDENCE, with_peers
 from mesh.authz.shared_port import PortIntentions, port_rules
 from mesh.effective.workload import WorkloadConfig
 from mesh.model.catalog import Proxy, ServicePort
-from mesh.model.intention import WILDCARD, namespace_destination
+from mesh.model.intention import WILDCARD, Intention, namespace_destination
 from mesh.model.learning import learning_until_s
 from mesh.model.workload_ports import direct_port_number, is_unlisted, workload_ports
 from mesh.proxyconfig.guarded_ports import guarded_rules
@@ -57,28 +58,38 @@ def workload_at(inputs: SidecarInputs, proxy: Proxy, port: ServicePort) -> Workl
     return port_workload(inputs.workload, listing, proxy, port.port)
 
 
+def port_intentions(proxy: Proxy, port: ServicePort, matching: Callable[[str], Iterable[Intention]]) -> PortIntentions:
+    """Return the intentions of a pod's port. `matching` returns those for a destination, with or without `*`'s."""
+    own = workload_ports(proxy)
+
+    def rules_of(name: str) -> tuple[SourceRule, ...]:
+        return source_rules(rule for rule in matching(name) if (rule.destination == WILDCARD) == (name == WILDCARD))
+
+    return PortIntentions(
+        services={name: rules_of(name) for name in port_services(proxy, port)},
+        general=rules_of(WILDCARD),
+        namespace=rules_of(namespace_destination(own.namespace)),
+        originals=own.originals,
+        account=own.account,
+        is_unlisted=own.is_service and is_unlisted(own, port.name),
+    )
+
+
 def _intentions(
     inputs: SidecarInputs, proxy: Proxy, port: ServicePort, *, audit: bool, as_service: bool
 ) -> tuple[SourceRule, ...]:
-    own, names, service = workload_ports(proxy), port_services(proxy, port), proxy.destination_service_name
+    own = workload_ports(proxy)
     if not own.destinations:
         return source_rules(inputs.intentions)
 
-    def rules_of(name: str) -> tuple[SourceRule, ...]:
-        intentions = inputs.intentions if name == service else inputs.port_intentions.get(name, ())
-        return source_rules(intention for intention in intentions if intention.destination != WILDCARD)
+    def matching(name: str) -> Iterable[Intention]:
+        is_own = name in (proxy.destination_service_name, WILDCARD)
+        return inputs.intentions if is_own else inputs.port_intentions.get(name, ())
 
-    audited = [name for name in names if inputs.audits(name) and inputs.audits(own.originals.get(name, name))]
-    intentions = PortIntentions(
-        services={name: rules_of(name) for name in names},
-        general=source_rules(intention for intention in inputs.intentions if intention.destination == WILDCARD),
-        namespace=rules_of(namespace_destination(own.namespace)),
-        originals=own.originals,
-        audited=() if audit else audited,
-        account=own.account,
-        is_unlisted=own.is_service and is_unlisted(own, port.name) and not as_service,
-    )
-    return port_rules(intentions, default_allow=inputs.host.default_allow)
+    found = port_intentions(proxy, port, matching)
+    audited = [name for name in found.services if inputs.audits(name) and inputs.audits(own.originals.get(name, name))]
+    found = replace(found, audited=() if audit else audited, is_unlisted=found.is_unlisted and not as_service)
+    return port_rules(found, default_allow=inputs.host.default_allow)
 
 
 def _learning_rules(inputs: SidecarInputs, services: Iterable[str]) -> tuple[SourceRule, ...]:

@@ -22,12 +22,12 @@ from agent.interfaces.api.common.response_types import omit_empty
 from agent.interfaces.api.discovery.summaries import ServiceOverview, overview_json
 from agent.interfaces.api.service_mesh.gateways import GATEWAY_ENTRIES, links_in
 from agent.system.slices import run_sliced
-from mesh.authz import authorize
 from mesh.errors import InvalidRequest
-from mesh.model.catalog import EXTERNAL_SOURCE
+from mesh.model.catalog import EXTERNAL_SOURCE, SIDECAR_KIND, Service
 from mesh.model.check import CheckStatus, NodeHealth, ServiceHealth, worst_status
 from mesh.model.config_entry import GENERAL_KINDS
-from mesh.model.intention import WILDCARD, Intention
+from mesh.model.intention import WILDCARD, Intention, destination_namespace
+from mesh.model.kubernetes_services import is_unmeshed
 from mesh.model.query import (
     GetCatalogSummary,
     IndexedResult,
@@ -44,8 +44,10 @@ from mesh.model.summary import (
     instances_in_steps,
     summaries_in_steps,
 )
+from mesh.names import fold
 from mesh.traffic.gateways import INGRESS, TERMINATING, GatewayLink
 from mesh.traffic.graph import by_name, protocol_of
+lazy from mesh.proxyconfig.service_access import ServiceAccess, by_destination
 
 EdgeReason = Literal["proxy-registration", "default-allow", "wildcard-intention", "specific-intention"]
 
@@ -224,10 +226,11 @@ class InternalUiApi(StateFamily):
         rules = await self._backend(request).read(ListIntentions(), options)
         entries = [await self._backend(request).read(query, options) for query in kinds]
         known = by_name(one for result in entries for one in result.value)
-        services, declared = await run_sliced(_services_and_upstreams(nodes.value))
+        services, declared, instances = await run_sliced(_services_and_upstreams(nodes.value))
         graph = _Graph(
             services,
             declared,
+            instances,
             (*rules.value, *(() if rules.meta.is_less else await implied_on(nodes.value, rules.value))),
             links_in((one for (kind, _), one in known.items() if kind in (INGRESS, TERMINATING)), services.values()),
             default_allow=await is_allowed_by_default(self._default_allow),
@@ -277,18 +280,23 @@ def _count_by_status(nodes: Sequence[NodeHealth]) -> Sliced[CatalogOverview]:
 
 def _services_and_upstreams(
     nodes: Sequence[NodeHealth],
-) -> Sliced[tuple[dict[str, ServiceSummary], set[tuple[str, str]]]]:
-    """Return the summary of each service, and the pairs of a service and an upstream that its sidecars declare."""
+) -> Sliced[tuple[dict[str, ServiceSummary], set[tuple[str, str]], dict[str, list[Service]]]]:
+    """Return each service's summary, the upstreams that its sidecars declare as pairs, and its mesh endpoints."""
     declared: set[tuple[str, str]] = set()
+    instances: dict[str, list[Service]] = {}
 
     def note(row: ServiceHealth) -> None:
         if (proxy := row.service.proxy) is not None:
             names = (upstream.destination_name for upstream in proxy.upstreams if upstream.is_to_service)
             declared.update((proxy.destination_service_name, name) for name in names)
+            if row.service.kind == SIDECAR_KIND:
+                instances.setdefault(fold(proxy.destination_service_name), []).append(row.service)
+        elif is_unmeshed(row.service):
+            instances.setdefault(fold(row.service.service), []).append(row.service)
 
     rows = yield from instances_in_steps(nodes)
     yield from visit_in_steps(rows, note)
-    return (yield from summaries_in_steps(rows)), declared
+    return (yield from summaries_in_steps(rows)), declared, instances
 
 
 class _Graph:
@@ -298,13 +306,14 @@ class _Graph:
         self,
         found: Mapping[str, ServiceSummary],
         declared: set[tuple[str, str]],
+        instances: Mapping[str, Sequence[Service]],
         rules: Sequence[Intention],
         links: Sequence[GatewayLink],
         *,
         default_allow: bool,
     ) -> None:
         self.services = {name: one for name, one in found.items() if one.kind in _TOPOLOGY_KINDS and one.nodes}
-        self._rules = rules
+        self._instances, self._intentions = instances, by_destination(rules)
         self._default_allow = default_allow
         self._declared = declared
         self._ingress = [link for link in links if link.kind == INGRESS]
@@ -317,23 +326,31 @@ class _Graph:
 
     def upstreams(self, service: str) -> list[ConnectedService]:
         """Return the services that `service` calls."""
-        edges = ((other, self._edge(service, name)) for name, other in sorted(self.services.items()) if name != service)
+        others = (pair for pair in sorted(self.services.items()) if pair[0] != service)
+        edges = ((other, self._edge(service, name, self._access(name))) for name, other in others)
         return [{**overview_json(other), **edge} for other, edge in edges if edge is not None]
 
     def downstreams(self, service: str) -> list[ConnectedService]:
         """Return the services that call `service`."""
-        edges = ((other, self._edge(name, service)) for name, other in sorted(self.services.items()) if name != service)
+        others, access = (pair for pair in sorted(self.services.items()) if pair[0] != service), self._access(service)
+        edges = ((other, self._edge(name, service, access)) for name, other in others)
         return [{**overview_json(other), **edge} for other, edge in edges if edge is not None]
 
-    def _edge(self, source: str, destination: str) -> Edge | None:
+    def _access(self, service: str) -> ServiceAccess:
+        instances = self._instances.get(fold(service), ())
+        return ServiceAccess(service, instances, self._intentions, default_allow=self._default_allow)
+
+    def _edge(self, source: str, destination: str, access: ServiceAccess) -> Edge | None:
         """Return the topology link from the service `source` to the service `destination`, with its intention decision.
 
         A link exists if `source` declares `destination` as an upstream. It also exists if `source` can call undeclared
         upstreams and intentions allow at least some of its requests. Return None in all other cases.
         """
-        decision = authorize(self._rules, source=source, destination=destination, default_allow=self._default_allow)
+        decision = access.decide(source)
         rule = decision.intention
-        exact = rule is not None and WILDCARD not in (rule.source, rule.destination)
+        exact = rule is not None and not (
+            WILDCARD in (rule.source, rule.destination) or destination_namespace(rule.destination)
+        )
         partly = rule is not None and bool(rule.permissions)
         may_call = source in self.services and self.services[source].calls_undeclared
         why: EdgeReason

@@ -29,13 +29,12 @@ from agent.interfaces.api.common.warnings import WARNING, warning_headers
 from agent.interfaces.api.query_descriptions import FLAG
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
-from mesh.authz import authorize
 from mesh.errors import Code, InvalidRequest, PermissionDenied, Refused
 from mesh.kubernetes.intention_gaps import misnamed_caller
 from mesh.model.command import IntentionDelete, IntentionUpsert
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.destinations import intention_name_problem, split_label
-from mesh.model.intention import Intention, IntentionAction, namespace_destination, peer_source, split_source
+from mesh.model.intention import WILDCARD, Intention, IntentionAction, peer_source, split_source
 from mesh.model.intention_authors import overruled
 from mesh.model.ownership import DIRECT_PREFIX, SHARED_KEY, owner_of
 from mesh.model.query import (
@@ -49,9 +48,9 @@ from mesh.model.query import (
 )
 from mesh.model.shared_intentions import wildcard_notices
 from mesh.model.users import is_user_name
-from mesh.model.workload_ports import workload_ports
 from mesh.names import fold
 from mesh.state.validation import require_intention
+lazy from mesh.proxyconfig.service_access import ServiceAccess, by_destination, other_destinations
 
 NAMES_MAX = 128  # per match request; a gateway asks about many services at once
 
@@ -177,25 +176,20 @@ class IntentionsApi(StateFamily):
         rules, result = await self._rules_for_check(request, destination)
         if not request.params.flag("other-host"):
             rules = await with_implied(self._backend(request), rules, destination)
-        default_allow = await is_allowed_by_default(self._default_allow)
-        decision = authorize(rules, source=source, destination=destination, default_allow=default_allow)
-        is_unmatched = decision.intention is None and not decision.allowed
-        return result.response(
-            {"Allowed": await self._pods_admit(source, destination) if is_unmatched else decision.allowed}
-        )
+        access = await self._access(destination, rules)
+        return result.response({"Allowed": access.decide(source).allowed})
 
-    async def _pods_admit(self, source: str, destination: str) -> bool:
-        """Return whether a service is a Kubernetes Service whose pods admit a caller without an intention for it."""
-        rows = (await self._agents_own.read(ListServiceHealth(destination, connect=True), ReadOptions())).value
-        ports = [workload_ports(row.service.proxy) for row in rows]
-        if not ports or not all(own.namespace for own in ports):
-            return False
-        query = MatchIntentions("destination", namespace_destination(ports[0].namespace))
-        rules = (await self._agents_own.read(query, ReadOptions())).value
-        is_own = all(own.account == fold(source) for own in ports)
-        return authorize(
-            rules, source=source, destination=destination, default_allow=is_own, namespace=ports[0].namespace
-        ).allowed
+    async def _access(self, service: str, rules: Sequence[Intention]) -> ServiceAccess:
+        """Return the callers of a service with these intentions. Those of other destinations can apply to pods."""
+        options, intentions = ReadOptions(consistency="stale"), dict(by_destination(rules))  # it may have no leader
+        query = ListServiceHealth(service, connect=True, or_unmeshed=True)
+        rows = () if service == WILDCARD else (await self._agents_own.read(query, options)).value
+        instances = [row.service for row in rows]
+        for name in other_destinations(service, instances):
+            matching = (await self._agents_own.read(MatchIntentions("destination", name), options)).value
+            intentions[name] = [rule for rule in matching if rule.destination != WILDCARD]
+        default_allow = await is_allowed_by_default(self._default_allow)
+        return ServiceAccess(service, instances, intentions, default_allow=default_allow)
 
     async def _rules_for_check(self, request: ApiRequest, destination: str) -> tuple[tuple[Intention, ...], ReadResult]:
         """Read the intentions that apply to `destination`, for /v1/connect/intentions/check.

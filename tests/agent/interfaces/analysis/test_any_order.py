@@ -5,8 +5,9 @@ import random
 
 import pytest
 
+from agent.interfaces.api.discovery.internal_ui import InternalUiApi
 from agent.interfaces.api.service_mesh.intentions import IntentionsApi
-from mesh.model.catalog import Node
+from mesh.model.catalog import Node, Service
 from mesh.model.command import FormatsBegin, Register
 from mesh.model.formats import LEVEL
 from mesh.model.intention import Intention
@@ -156,7 +157,8 @@ async def test_one_intention_opens_all_pods_of_its_own_namespace(api):
 
 @pytest.fixture
 def default_deny(monkeypatch):
-    monkeypatch.setitem(IntentionsApi.__init__.__kwdefaults__, "default_allow", value=False)
+    for family in (IntentionsApi, InternalUiApi):
+        monkeypatch.setitem(family.__init__.__kwdefaults__, "default_allow", value=False)
 
 
 async def test_the_check_of_an_intention_knows_the_namespace_and_the_account(default_deny, api):
@@ -176,6 +178,32 @@ async def test_the_check_of_an_intention_knows_the_namespace_and_the_account(def
         False,
     ]
     assert not await may_call("web_shop", "vm_shop")
+
+
+@pytest.mark.parametrize("seed", range(12))
+async def test_the_check_and_the_topology_agree_with_the_listener_of_a_shared_port(default_deny, api, seed):
+    await api.backend.apply(FormatsBegin(LEVEL))
+    cluster, rng = PodCluster(api), random.Random(seed)
+    services, callers = ("front", "admin"), ("web", "job", "back")
+    for name in services:
+        await cluster.apply(service(name, {"name": "tcp", "port": 80, "targetPort": 8080}))
+        sources = {source: rng.choice(("allow", "deny")) for source in rng.sample((*callers, "*"), 2)}
+        await cluster.apply(service_intentions(name, name, **sources))
+    await cluster.apply(service_intentions("all", "*", **{rng.choice(callers): "allow"}))
+    for caller in callers:
+        await cluster.apply(replica(caller, None if caller == "back" else {"app": caller}, owner=caller))
+        for sidecar in sidecars_of(cluster.pods, caller):
+            node, name = Node(caller, "10.0.0.9"), sidecar.proxy.destination_service_name
+            await api.backend.apply(Register(node, Service(name, sidecar.proxy.destination_service_id)))
+            await api.backend.apply(Register(node, sidecar))
+    listener = cluster.listeners("back", ())["back", "front_shop", 80]
+    allowed = {f"{caller}_shop" for caller in callers if await is_allowed(listener, cluster.caller(caller))}
+    for name in (f"{name}_shop" for name in services):
+        for source in (f"{caller}_shop" for caller in callers):
+            checked = await api.get("/v1/connect/intentions/check", source=source, destination=name)
+            assert checked.json() == {"Allowed": source in allowed}, (source, name)
+        topology = (await api.get(f"/v1/internal/ui/service-topology/{name}", kind="")).json()
+        assert {row["Name"] for row in topology["Downstreams"]} == allowed
 
 
 @pytest.mark.parametrize("rule", ["deny", [path("allow", "/")]])
