@@ -147,12 +147,11 @@ class Authorizer(AccessControl):
         """Authorize and count a request. If it is not allowed, `deny` returns the response."""
         source = accepted.caller
         if jwt is not None and jwt.refusal is not None:
-            verdict = INVALID_JWT
-        elif self._has_expired(accepted):
+            return INVALID_JWT  # no rule has decided, so it is neither an allowed nor a denied call
+        if self._has_expired(accepted):
             accepted.last()  # a caller that renews its certificate has reconnected long before
             return _EXPIRED
-        else:
-            verdict = self.policy.verdict(source, request)
+        verdict = self.policy.verdict(source, request)
         if accepted.edge_peer is None:  # no intention applies to a gateway's clients, so their paths are not needed
             self.edges.count(source, request.method, request.path, self._reactor.now, allowed=verdict.allowed)
             self.note_caller(source, verdict)
@@ -175,7 +174,8 @@ class Authorizer(AccessControl):
 
     def deny(self, verdict: Verdict, request: RequestHead, jwt: Identified | None) -> tuple[Reply, str]:
         """Count a denied request, and return its response and the reason for the access log."""
-        self._metrics.denied += 1
+        if jwt is None or jwt.refusal is None:
+            self._metrics.denied += 1
         if jwt is not None and (jwt.refusal is not None or jwt.problem):
             self._count_bad_token(jwt.problem if jwt.refusal is None else str(jwt.refusal))
         return super().deny(verdict, request, jwt)
