@@ -60,8 +60,11 @@ class EndpointPods:
     def members(self, namespace: str, slices: Iterable[EndpointSlice]) -> Members:
         """Classify the endpoints of a Service. One whose pod is not known yet is in no class."""
         found = Members(outside={}, meshed=[], foreign=[])
-        for endpoint in (endpoint for part in slices for endpoint in part.endpoints or () if endpoint.addresses):
+        endpoints = ((part, endpoint) for part in slices for endpoint in part.endpoints or () if endpoint.addresses)
+        for part, endpoint in endpoints:
             address, named = endpoint.addresses[0], named_pod(endpoint, namespace)
+            if named and not part.is_derived and not self._may_have(named, address):
+                named = None
             pod = self._pod_at(address, named)
             is_own = pod is not None and pod.metadata.namespace == namespace
             if pod is not None and self._is_in_mesh(pod):
@@ -69,6 +72,14 @@ class EndpointPods:
             elif pod is not None or named is None:
                 found.outside[address] = pod if is_own else None
         return found
+
+    def _may_have(self, named: Key, address: str) -> bool:
+        """Return whether a `targetRef` is plausible. A slice's writer may mean a former pod, or another cluster's.
+
+        A pod without a proxy can have an address of a second network.
+        """
+        pod = self._pods.get(named)
+        return pod is not None and (address in (pod.status.pod_ip, *pod.addresses) or not self._is_in_mesh(pod))
 
     def _pod_at(self, address: str, named: Key | None) -> Pod | None:
         """Return an endpoint's pod. The address decides, so that a `targetRef` cannot hide a pod in the mesh.

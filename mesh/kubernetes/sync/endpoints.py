@@ -71,6 +71,11 @@ class EndpointSlice(Object, frozen=True, kw_only=True):
         """The addresses of its endpoints."""
         return {address for endpoint in self.endpoints or () for address in endpoint.addresses[:1]}
 
+    @property
+    def is_derived(self) -> bool:
+        """True if Kubernetes has written it from pods, so that each `targetRef` is a pod of this cluster."""
+        return self.metadata.labels.get(MANAGED_BY_LABEL) == _SLICE_CONTROLLER
+
     def follows_selector(self, service: Service) -> bool:
         """Return whether Kubernetes derives it from the Service's selector. It outlasts a selector that is removed."""
-        return bool(service.spec.selector) and self.metadata.labels.get(MANAGED_BY_LABEL) == _SLICE_CONTROLLER
+        return bool(service.spec.selector) and self.is_derived

@@ -6,6 +6,7 @@ from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.settings import GATEWAY_LABEL
 from mesh.kubernetes.sync.endpoint_pods import JOINING_S, EndpointPods, Joining
+from mesh.kubernetes.sync.endpoints import MANAGED_BY_LABEL
 from mesh.kubernetes.sync.to_mesh import instances_of
 from mesh.model.kubernetes_services import PLAINTEXT_KEY
 from mesh.resources.document import Document
@@ -58,20 +59,22 @@ def test_the_policies_that_select_an_endpoint_limit_plaintext(subject, policies,
     assert row.service["Meta"][PLAINTEXT_KEY] == decision
 
 
-def members(*pods, named="", mode="node"):
+def members(*pods, named="", mode="node", writer="endpointslice-controller.k8s.io"):
     namespaces = {one.key: one for one in (namespace(mode=mode), namespace("bank"), namespace("lab", "none"))}
     known = EndpointPods(namespaces, ControllerConfig())
     for one in pods:
         known.set_pod(one.key, one)
     reference = {"targetRef": {"kind": "Pod", "name": named}} if named else {}
-    return known.members("shop", [endpoint_slice("api", {"addresses": [ADDRESS], **reference})])
+    part = endpoint_slice("api", {"addresses": [ADDRESS], **reference}, labels={MANAGED_BY_LABEL: writer})
+    return known.members("shop", [part])
 
 
 @pytest.mark.parametrize("named", ["", "p", "decoy", "unknown"])
 @pytest.mark.parametrize("within", ["shop", "bank"])
-def test_no_reference_makes_a_pod_in_the_mesh_a_plaintext_endpoint(named, within):
+@pytest.mark.parametrize("writer", ["endpointslice-controller.k8s.io", "operator"])
+def test_no_reference_makes_a_pod_in_the_mesh_a_plaintext_endpoint(named, within, writer):
     meshed = pod(status=RUNNING, within=within)
-    found = members(meshed, pod({"mesh/mode": "none"}, name="decoy"), named=named)
+    found = members(meshed, pod({"mesh/mode": "none"}, name="decoy"), named=named, writer=writer)
     assert (found.outside, found.meshed if within == "shop" else found.foreign) == ({}, [meshed])
 
 
@@ -92,6 +95,13 @@ def test_an_address_without_a_proxy_of_its_own_is_called_as_it_is(other):
 def test_a_pod_is_listed_only_once_it_is_known_to_be_outside_the_mesh():
     assert members(named="p").outside == {}
     assert members(WITH_ISTIO, named="p").outside == {ADDRESS: WITH_ISTIO}
+
+
+@pytest.mark.parametrize("writer", ["endpointslicemirroring-controller.k8s.io", "importer"])
+@pytest.mark.parametrize("pods", [[], [pod(status={**READY, "podIP": "10.0.0.2"})]], ids=["absent", "same name"])
+def test_a_reference_to_a_pod_of_another_cluster_does_not_hide_its_address(pods, writer):
+    found = members(*pods, named="p", writer=writer)
+    assert (found.outside, found.meshed) == ({ADDRESS: None}, [])
 
 
 def test_only_a_pod_that_joins_while_it_runs_stays_listed_for_a_moment():
