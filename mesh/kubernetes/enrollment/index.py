@@ -65,7 +65,7 @@ class WorkloadIndex:
         self._services: dict[Key, Service] = {}
         self._listings = Listings()
         self._api_calls: ApiCalls = {}
-        self._policies: list[PortPolicy] = []  # those that keep the API server's ports closed
+        self._policies: list[PortPolicy] = []  # they can keep the API server's ports closed
         self._canaries: dict[CanaryId, str] = {}  # the original Service of each
         self._memberships: dict[Key, list[Service]] = {}  # by pod, the Services that select or list it
         self._departures: dict[Key, dict[Key, Departure]] = {}  # by pod, and then by Service
@@ -195,7 +195,7 @@ class WorkloadIndex:
 
     def set_policies(self, policies: Iterable[PortPolicy]) -> list[Change]:
         """Store all security policies."""
-        before, self._policies = self._policies, [policy for policy in policies if policy.selects_workloads]
+        before, self._policies = self._policies, list(policies)
         namespaces = {key.namespace for key in self._api_calls} if before != self._policies else ()
         return self._place_again(key for namespace in namespaces for key in self._pods["namespace", namespace])
 

@@ -1,6 +1,6 @@
 """The ports of a pod that callers outside the mesh reach directly."""
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator, Mapping, Sequence
 from typing import Final
 
 from msgspec.structs import replace
@@ -12,7 +12,7 @@ from mesh.kubernetes.enrollment.placement import Placement
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Object, Service
 from mesh.kubernetes.outsiders.api_server import ApiCalls
-from mesh.kubernetes.outsiders.port_policies import PortPolicy, restricting
+from mesh.kubernetes.outsiders.port_policies import PortPolicy, closing
 from mesh.kubernetes.pod_settings import values
 from mesh.kubernetes.settings import OPEN_PORTS
 from mesh.kubernetes.workload import INBOUND_PORT, OUTBOUND_PORT, PROXY_PORTS, Workload, WorkloadPort
@@ -26,9 +26,9 @@ def with_open_ports(
     services: Mapping[Key, Service],
     calls: ApiCalls,
     config: ControllerConfig,
-    policies: Collection[PortPolicy],
+    policies: Sequence[PortPolicy],
 ) -> Placement:
-    """Add the ports that annotations list, and those that the API server calls and none of `policies` restricts."""
+    """Add the ports that annotations list, and those that the API server calls and none of `policies` closes."""
     workload = placement.workload
     if workload is None or not is_protected(workload):
         return placement
@@ -38,7 +38,7 @@ def with_open_ports(
         called = {call.port for call in calls.get(service.key, ())} if config.open_api_server_ports else ()
         for_all.update(port.target_port for port in ports if port.port in requested)
         for_api_server.update(port.target_port for port in ports if port.port in called)
-    for_api_server = {port for port in for_api_server if not restricting(policies, PodPort.of(workload, port))}
+    for_api_server = {port for port in for_api_server if not closing(policies, PodPort.of(workload, port))}
     if not config.api_server_sources:
         for_all |= for_api_server
     if not (for_all or for_api_server):

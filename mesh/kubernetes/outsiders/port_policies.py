@@ -59,7 +59,9 @@ def _policy(origin: Origin, resource: Resource) -> PortPolicy | None:
     (namespace, name), spec = origin.key, resource.spec
     if origin.kind == "PeerAuthentication":
         labels: Json = next(iter(objects_at(spec, "selector.matchLabels")), {})
-        scope = labels if namespace == ROOT_NAMESPACE else labels | {"namespace": namespace}
+        if labels and namespace == ROOT_NAMESPACE:  # Istio ignores it, and Mesh rejects it
+            return None
+        scope = {} if namespace == ROOT_NAMESPACE else labels | {"namespace": namespace}
         settings = {"": spec.get("mtls"), **next(iter(objects_at(spec, "portLevelMtls")), {})}
         modes = {port: mode for port, given in settings.items() for mode in values_at(given, "mode") if mode != "UNSET"}
         return PortPolicy(origin=origin, access=AccessPolicy("deny", (), scope), modes=modes)
@@ -81,6 +83,12 @@ def restricting(policies: Iterable[PortPolicy], port: PodPort) -> list[Origin]:
         return not admits_all if policy.access.action == "allow" else bool(rules[policy.origin])
 
     return [policy.origin for policy in selecting if restricts(policy)]
+
+
+def closing(policies: Sequence[PortPolicy], port: PodPort) -> list[Origin]:
+    """Return the policies that keep a port closed. An ALLOW for a whole namespace or mesh can still admit all there."""
+    for_workloads = {policy.origin for policy in policies if policy.selects_workloads}
+    return [origin for origin in restricting(policies, port) if origin in for_workloads]
 
 
 def _matches_all(rule: PolicyRule) -> bool:

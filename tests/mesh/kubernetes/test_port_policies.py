@@ -18,8 +18,8 @@ STRICT = {"mtls": {"mode": "STRICT"}}
 PEER, POLICY = "PeerAuthentication", "AuthorizationPolicy"
 
 
-def policies(kind, spec, namespace="shop", **annotations):
-    resource = Resource(metadata=Metadata(name="p", namespace=namespace, annotations=annotations), spec=spec)
+def policies(kind, spec, namespace="shop", name="p", **annotations):
+    resource = Resource(metadata=Metadata(name=name, namespace=namespace, annotations=annotations), spec=spec)
     return [*port_policies({kind: {resource.key: resource}})]
 
 
@@ -49,7 +49,8 @@ def notes(cluster, given):
     [
         policies(PEER, SELECTOR | STRICT),
         policies(PEER, SELECTOR | {"portLevelMtls": {"9443": {"mode": "STRICT"}}}),
-        policies(PEER, SELECTOR | STRICT, "istio-system"),
+        policies(POLICY, SELECTOR, "istio-system"),
+        policies(POLICY, SELECTOR) + policies(POLICY, at(9090), name="all"),
         policies(POLICY, SELECTOR),
         policies(POLICY, SELECTOR | at(9090)),
         policies(POLICY, SELECTOR | {"action": "DENY"} | at(9443)),
@@ -76,6 +77,8 @@ def test_a_policy_for_the_workload_closes_a_webhook_unless_the_port_is_annotated
         (policies(POLICY, {}), True),
         (policies(POLICY, {"selector": {"matchLabels": {"namespace": "shop"}}}, "istio-system"), True),
         (policies(PEER, SELECTOR | STRICT, "other"), False),
+        (policies(PEER, SELECTOR | STRICT, "istio-system"), False),
+        (policies(POLICY, SELECTOR) + policies(POLICY, at(9443), name="all"), False),
         (policies(PEER, SELECTOR | STRICT | {"portLevelMtls": {"9443": {"mode": "PERMISSIVE"}}}), False),
         (policies(PEER, {"selector": {"matchLabels": {"tier": "b"}}} | STRICT), False),
         (policies(POLICY, target("metrics")), False),
