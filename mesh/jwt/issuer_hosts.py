@@ -14,7 +14,10 @@ def issuer_host(source: KeySource, *, is_pod: bool) -> str:
 
     Only a pod resolves `NAME.NAMESPACE` and other cluster domains. Elsewhere, they are external hosts.
     """
-    name, *rest = (urlsplit(source.url).hostname or "").rstrip(".").split(".")
+    host = urlsplit(source.url).hostname or ""
+    name, *rest = host.rstrip(".").split(".")
+    if host.endswith(".") and len(rest) < 2:  # no search domain completes an absolute name
+        return ""
     if source.discovery == "login" or name == "localhost" or name.isdigit() or not is_service_label(name):
         return ""
     if not rest:

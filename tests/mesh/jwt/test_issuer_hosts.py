@@ -16,6 +16,7 @@ from mesh.jwt.rules import KeySource
         ("idp.auth", "", "idp.auth.svc"),
         ("idp.auth.svc.corp.example", "", "idp.auth.svc"),
         ("login.example.com", "", ""),
+        ("example.com.", "", ""),
         ("localhost", "", ""),
         ("127.0.0.1", "", ""),
         ("[::1]", "", ""),
