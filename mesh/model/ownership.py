@@ -14,6 +14,8 @@ OWNER_KEY: Final = "mesh-owner"  # in an entry's metadata
 # When the owner's record was created, in RFC 3339. It orders the resources of one write by their age.
 CREATED_KEY: Final = "mesh-created"
 SHARED_KEY: Final = "mesh-shared"  # on an owner's service-intentions entry that permits single intentions
+# On an AuthorizationPolicy: those of its service accounts that exist, as `namespace/name`, with spaces between them.
+ACCOUNTS_KEY: Final = "mesh-accounts"
 DIRECT_PREFIX: Final = "mesh-direct/"  # before each source with a direct intention, when an owner's entry is read
 INITIAL_KEY: Final = "mesh-initial"  # on an entry that a new cluster wrote itself; an owner may replace it
 MIGRATED_KEY: Final = "mesh-migrated"  # on the entry to which an upgrade has written the protocol `tcp`

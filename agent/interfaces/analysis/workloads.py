@@ -64,6 +64,7 @@ class Workload(NamedTuple):
     is_pod: bool = False
     is_identity_only: bool = False  # it has the service's name, but serves none of its ports
     deciding: tuple[str, ...] = ()  # the other destinations whose intentions apply to the port
+    account: str = ""  # the pod's identity, if callers with that identity need no intention
 
     @property
     def name(self) -> str:
@@ -124,6 +125,7 @@ class Workloads:
                 is_pod=is_from_kubernetes(service),
                 is_identity_only=is_identity_only(service),
                 deciding=_deciding(workload_ports(proxy), port),
+                account=workload_ports(proxy).account,
             )
             for node, service, proxy in sidecars
             for labels in (labels_of(proxy.destination_service_name, service.meta, service.tags),)

@@ -12,7 +12,7 @@ from mesh.findings.objects import ObjectRef, entry_ref
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Pod
 from mesh.kubernetes.resources.cluster import Cluster, Origin
-from mesh.kubernetes.resources.pod_findings import Surroundings, has_open_ports, pod_findings, unmeshed_selection
+from mesh.kubernetes.resources.pod_findings import Surroundings, pod_findings, unmeshed_selection
 from mesh.kubernetes.resources.redaction import Redactor
 from mesh.kubernetes.resources.wanted import Wanted
 from mesh.names import fold, split_qualified_name
@@ -62,7 +62,7 @@ def findings_by_origin(
     """
     by_cause: dict[str, list[Analyzed]] = {}
     for row in rows:
-        for cause in _causes(row) if row.code not in _SKIPPED and not _is_refuted(row, cluster, pods) else ():
+        for cause in _causes(row) if row.code not in _SKIPPED and not _names_idle_account(row, cluster) else ():
             by_cause.setdefault(cause, []).append(row)
     found, surroundings = {}, Surroundings(cluster, pods)
     for wanted in applied:
@@ -82,16 +82,10 @@ def findings_by_origin(
     return found
 
 
-def _is_refuted(row: Analyzed, cluster: Cluster, pods: Sequence[Pod]) -> bool:
-    """Return whether objects that the servers do not know show that a finding is no problem."""
-    if row.code == kinds.UNKNOWN_PRINCIPAL.code:
-        namespace, _slash, account = row.qualifier.partition("/")
-        return Key(namespace, account) in cluster.accounts
-    if row.code == kinds.TLS_REJECTED.code:
-        names = (split_qualified_name(cause.name) for cause in row.objects if cause.type == "service")
-        services = (cluster.services.get(Key(namespace, name)) for name, namespace in names)
-        return any(service and has_open_ports(service, pods) for service in services)
-    return False
+def _names_idle_account(row: Analyzed, cluster: Cluster) -> bool:
+    """Return whether an unknown principal is an existing account. Only a stored policy lists those for the servers."""
+    namespace, _slash, account = row.qualifier.partition("/")
+    return row.code == kinds.UNKNOWN_PRINCIPAL.code and Key(namespace, account) in cluster.accounts
 
 
 def _causes(row: Analyzed) -> Iterator[str]:

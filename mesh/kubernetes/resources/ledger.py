@@ -10,7 +10,7 @@ from typing import Final, NamedTuple
 import msgspec
 
 from mesh.kubernetes.resources.wanted import SHARED_SUFFIX, Candidate, EntryKey, Rejection, Wanted, folded_key
-from mesh.model.ownership import CREATED_KEY, SHARED_KEY
+from mesh.model.ownership import ACCOUNTS_KEY, CREATED_KEY, SHARED_KEY
 
 ORIGIN_KEY: Final = "mesh-origin"
 VERSION_KEY: Final = "mesh-version"
@@ -169,6 +169,8 @@ def _is_accepted(outcome: Outcome | None) -> bool:
 def _meta(wanted: Wanted, candidate: Candidate) -> dict[str, str]:
     meta = {ORIGIN_KEY: str(wanted.origin), VERSION_KEY: candidate.version}
     meta[CREATED_KEY] = wanted.subject.metadata.creation_timestamp or ""
+    if candidate.accounts:
+        meta[ACCOUNTS_KEY] = candidate.accounts
     if candidate.version.endswith(SHARED_SUFFIX):
         meta[SHARED_KEY] = "true"
     return meta | {FALLBACK_KEY: "true"} if candidate.is_fallback else meta

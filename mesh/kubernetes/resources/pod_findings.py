@@ -1,12 +1,9 @@
 """The problems of an object that follow from the cluster's pods and Services, without asking the servers."""
 
-import re
 from collections import ChainMap
 from collections.abc import Iterator, Sequence
-from contextlib import suppress
 
 from mesh.authz.bypasses import ADD_PODS
-from mesh.errors import ConfigError
 from mesh.findings import kinds
 from mesh.findings.finding import Finding
 from mesh.kubernetes.enrollment.placement import service_account
@@ -17,19 +14,17 @@ from mesh.kubernetes.pod_settings import keys
 from mesh.kubernetes.pod_settings.selection import has_container, other_proxy
 from mesh.kubernetes.resources.cluster import Cluster, objects_at, values_at
 from mesh.kubernetes.resources.fallbacks import CLIENT_TLS_PATHS
+from mesh.kubernetes.resources.principals import named_accounts
 from mesh.kubernetes.resources.references import misspelled_names, ports_of_services, wrong_service_ports
 from mesh.kubernetes.resources.services import unlisted_ports
 from mesh.kubernetes.resources.wanted import Wanted
-from mesh.kubernetes.settings import GATEWAY_LABEL, MODE_LABEL, OPEN_PORTS, SIDECAR_CONTAINER
-from mesh.resources.document import Document
-from mesh.resources.istio.authorization import policy_of
+from mesh.kubernetes.settings import GATEWAY_LABEL, MODE_LABEL, SIDECAR_CONTAINER
 from mesh.resources.istio.binding import ISTIO_GATEWAY
 from mesh.resources.istio.gateway_accounts import ACCOUNT_SUFFIX, STANDARD_GATEWAYS
 from mesh.resources.names import ROOT_NAMESPACE
 
 _POLICY_PORTS = ("rules.to.operation.ports", "rules.to.operation.notPorts")
 _FINDING_KINDS = {"AuthorizationPolicy": kinds.NEVER_MATCHES, "DestinationRule": kinds.NO_SECRET}
-_EXCLUDES_INBOUND = re.compile(r"exclude-?inbound-?ports$", re.IGNORECASE)  # as each mesh spells it
 
 
 class Surroundings:
@@ -115,14 +110,6 @@ def _governed(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> list[Pod
     return [pod for pod in own if any(selector <= pod.metadata.labels.items() for selector in selectors)]
 
 
-def has_open_ports(service: Service, pods: Sequence[Pod]) -> bool:
-    """Return whether a Service or its pods ask that some ports bypass the proxy."""
-    near = (pod for pod in pods if pod.metadata.namespace == service.metadata.namespace)
-    own = (pod for pod in near if service.spec.selector.items() <= pod.metadata.labels.items())
-    annotations = (name for subject in (service, *own) for name in subject.metadata.annotations)
-    return any(name == OPEN_PORTS or _EXCLUDES_INBOUND.search(name) for name in annotations)
-
-
 def _policy_ports(wanted: Wanted) -> set[str]:
     """Return the ports that a policy names for the pods of its own namespace."""
     (kind, key), spec = wanted.origin, wanted.candidates[0].manifest.get("spec", {})
@@ -163,14 +150,12 @@ def unmatched_names(wanted: Wanted, cluster: Cluster, pods: Sequence[Pod]) -> It
         return
     accounts = {Key(pod.metadata.namespace, service_account(pod)) for pod in pods}
     accounts |= {Key(ROOT_NAMESPACE, gateway + ACCOUNT_SUFFIX) for gateway in STANDARD_GATEWAYS}
-    with suppress(ConfigError):
-        rules = policy_of(Document(kind, key.name, key.namespace, spec)).rules
-        named = {Key(value.namespace, value.account) for rule in rules for value in rule.principals()}
-        yield from (
-            f"no pod has the service account {account} yet"
-            for account in sorted(named - accounts)
-            if account.namespace == key.namespace and "*" not in account.name and account not in cluster.accounts
-        )
+    yield from (
+        f"no pod has the service account {account} yet"
+        for account in named_accounts(key, spec)
+        if account.namespace == key.namespace and "*" not in account.name
+        if account not in accounts and account not in cluster.accounts
+    )
 
 
 def _selector(wanted: Wanted) -> Json:

@@ -12,6 +12,7 @@ from mesh.kubernetes.resources.fallbacks import fallback_intentions, fallback_sp
 from mesh.kubernetes.resources.gateway_api import DECIDING_KINDS, GatewayObjects
 from mesh.kubernetes.resources.intentions import merged_intentions
 from mesh.kubernetes.resources.kinds import BUILT_IN, WATCHED, CustomKind, Resource
+from mesh.kubernetes.resources.principals import existing_accounts
 from mesh.kubernetes.resources.tenancy import confine_to_namespace
 from mesh.kubernetes.resources.wanted import EntryKey, Rejection, Wanted, candidate, folded_key, resource_entry
 from mesh.model.internal_errors import Isolation, no_isolation
@@ -158,7 +159,9 @@ def _resource(kind: CustomKind, resource: Resource, cluster: Cluster, own: Gatew
     fallbacks = (
         candidate(origin, {**bare, "spec": one}, is_fallback=True) for one in fallback_specs(kind.name, manifest)
     )
-    return Wanted(origin, resource, resource_entry(origin), (candidate(origin, manifest), *fallbacks))
+    accounts = existing_accounts(resource.key, spec, cluster.accounts) if kind.name == "AuthorizationPolicy" else ""
+    candidates = candidate(origin, manifest, accounts=accounts), *fallbacks
+    return Wanted(origin, resource, resource_entry(origin), candidates)
 
 
 def _namespaces(wanted: list[Wanted], cluster: Cluster) -> Iterator[Wanted]:

@@ -29,6 +29,7 @@ class Candidate(NamedTuple):
     manifest: Json
     version: str
     is_fallback: bool
+    accounts: str = ""  # see `mesh.model.ownership.ACCOUNTS_KEY`
 
 
 class Wanted(NamedTuple):
@@ -56,7 +57,8 @@ def folded_key(entry: EntryKey) -> EntryKey:
     return entry[0], fold(entry[1])
 
 
-def candidate(origin: Origin, manifest: Json, *, is_fallback: bool = False) -> Candidate:
+def candidate(origin: Origin, manifest: Json, *, is_fallback: bool = False, accounts: str = "") -> Candidate:
     """Return a manifest with its version."""
-    digest = hashlib.sha256(msgspec.json.encode((origin, manifest, is_fallback), order="sorted")).hexdigest()[:32]
-    return Candidate(manifest, digest, is_fallback)
+    parts = origin, manifest, is_fallback, *accounts.split()
+    digest = hashlib.sha256(msgspec.json.encode(parts, order="sorted")).hexdigest()[:32]
+    return Candidate(manifest, digest, is_fallback, accounts)

@@ -139,6 +139,7 @@ class _Follower:
         with (
             self._context.namespaces.listening(note),
             self._context.grants.listening(note),
+            self._context.accounts.listening(note),
             self._settings.informer.listening(note),
             self._context.services.listening(note_service),
         ):

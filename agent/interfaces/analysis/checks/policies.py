@@ -43,6 +43,7 @@ from mesh.findings.finding import NAMES_MAX, OBJECTS_MAX, Finding, list_names
 from mesh.findings.objects import entry_ref, intentions_ref
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention import WILDCARD, Intention
+from mesh.model.ownership import ACCOUNTS_KEY
 from mesh.model.permission import PORT
 from mesh.model.ports import AUTO
 from mesh.model.query import ListConfigEntries, ListIntentions, ListNodeHealth, ReadOptions
@@ -234,14 +235,15 @@ def _check_resources(
     resources: Iterable[ConfigEntry], workloads: Workloads, sources: _Sources | None
 ) -> Iterator[Finding]:
     callers = KnownCallers(workloads)
-    for document in map(document_of, resources):
+    for entry in resources:
+        document, existing = document_of(entry), entry.meta.get(ACCOUNTS_KEY, "").split()
         subject = entry_ref(RESOURCE, document.key)
         problem = _rejection(document)
         if problem:
             found: list[_Problem] = [(kinds.INVALID_RESOURCE, problem, "correct it and apply it again")]
         else:
             found = (
-                list(_check_valid_resource(document, workloads, callers, sources))
+                list(_check_valid_resource(document, workloads, callers, sources, existing))
                 if document.kind in SELECTING_KINDS
                 else []
             )
@@ -293,7 +295,7 @@ def _fault(document: Document) -> str:
 
 
 def _check_valid_resource(
-    document: Document, workloads: Workloads, callers: KnownCallers, sources: _Sources | None
+    document: Document, workloads: Workloads, callers: KnownCallers, sources: _Sources | None, accounts: Iterable[str]
 ) -> Iterator[_Problem]:
     own = workload_policies((document,))
     selected = workloads.selected_by(document)
@@ -314,7 +316,7 @@ def _check_valid_resource(
         guarded = {fold(workload.service) for workload in selected if own.policies}
         for name in sorted(name for name in guarded if name in workloads.bypasses)[:NAMES_MAX]:
             yield kinds.NOT_ENFORCED, workloads.bypasses[name].text, workloads.bypasses[name].advice
-        yield from _check_callers(own, callers, is_federated=workloads.is_federated)
+        yield from _check_callers(own, callers, accounts, is_federated=workloads.is_federated)
         yield from _check_denied_ports(own, selected)
         if sources is not None:
             yield from _without_intention(own, selected, callers, sources)
@@ -345,11 +347,13 @@ def _unmatched_selectors(document: Document, selected: Sequence[Workload], workl
         yield kinds.NO_WORKLOAD, f"no service with a sidecar has {', '.join(wanted)}", advice
 
 
-def _check_callers(own: WorkloadPolicies, callers: KnownCallers, *, is_federated: bool) -> Iterator[_Problem]:
-    """Find the principals that match no caller, and the callers that are not matched by their namespace."""
+def _check_callers(
+    own: WorkloadPolicies, callers: KnownCallers, accounts: Iterable[str], *, is_federated: bool
+) -> Iterator[_Problem]:
+    """Find the principals that match no caller and none of `accounts`, and callers whose namespace is ignored."""
     rules = [rule for policy in own.policies for rule in policy.rules]
     # A caller may exist only in another datacenter.
-    for name in () if is_federated else sorted(callers.unmatched(rules))[:OBJECTS_MAX]:
+    for name in () if is_federated else sorted(callers.unmatched(rules).difference(accounts))[:OBJECTS_MAX]:
         text = f"no service has the identity {name}, so that principal matches no caller"
         advice = (
             "unless it is a job that is not running, correct it, "
@@ -392,17 +396,17 @@ def _without_intention(
     services = [workload for workload in selected if rules and not workload.is_gateway]
     # A pod also has its account's name, but the intentions of its Services decide about their ports.
     callees = [workload for workload in services if not workload.is_identity_only] or services
-    distinct = {(fold(workload.service), workload.deciding): workload for workload in callees}
+    distinct = {(fold(workload.service), workload.deciding, workload.account): workload for workload in callees}
     by_principal = {principal: known.sources(principal) for principal in principals}
-    for (service, deciding), callee in sorted(distinct.items()):
+    for (service, deciding, account), callee in sorted(distinct.items()):
         named: dict[str, str] = {}  # the namespace of each caller
         for principal, names in by_principal.items():
             namespace = "" if WILDCARD in principal.namespace else principal.namespace
             expected = qualified_name(principal.name, namespace) if callee.is_pod and namespace else principal.name
             named |= {name: namespace or split_qualified_name(name)[1] for name in names or (expected,)}
         covered = {name for destination in (service, *deciding, WILDCARD) for name in sources.get(destination, ())}
-        missing = set() if WILDCARD in covered else named.keys() - covered
-        if missing or not covered:
+        missing = set() if WILDCARD in covered else named.keys() - covered - {account}
+        if missing or not (covered or named):
             callers, first = list_names(missing) or "any service", min(missing, default="SOURCE")
             text = f"the default intention policy is deny, and no intention lets {callers} call {service}"
             advice = f"mesh intention create {first} {service}"

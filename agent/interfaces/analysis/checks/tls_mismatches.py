@@ -11,6 +11,7 @@ from mesh.findings.objects import label_ref, source_ref
 from mesh.kubernetes.intention_gaps import is_pod_sidecar
 from mesh.kubernetes.settings import OPEN_PORTS
 from mesh.model.check import ServiceHealth
+from mesh.model.workload_ports import workload_ports
 from mesh.names import fold
 from mesh.proxyconfig.port_routes import ChainPorts
 from mesh.resources.names import labels_of
@@ -21,9 +22,11 @@ from mesh.traffic.ports import Port, TlsPolicy, policy_at
 def rejected_tls(
     target: ChainTarget, port: Port, rows: Sequence[ServiceHealth], config: EffectiveConfig
 ) -> RouteProblem | None:
-    """Return the problem of callers that originate TLS to pods that require mTLS. On a host, they bypass the proxy."""
+    """Return the problem of callers that originate TLS to a pod's closed port. On a host, they bypass the proxy."""
     service = target.instances[0].service
     pods = [row.service for row in rows if is_pod_sidecar(row.service) and port.is_on(row.service)]
+    if not all(port.number_on(pod) in workload_ports(pod.proxy).closed for pod in pods):
+        return None
     settings = ((config.workload(service, labels_of(service, pod.meta, pod.tags)), pod) for pod in pods)
     if not pods or any(workload.mtls_at(port.number_on(pod)).value != "strict" for workload, pod in settings):
         return None

@@ -4,11 +4,12 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
+from agent.interfaces.analysis.checks.policies import PolicyChecks
 from agent.interfaces.analysis.checks.workloads import CatalogSidecar, may_still_call
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Metadata, Object
 from mesh.kubernetes.resources.analysis import Analyzed, findings_by_origin
-from mesh.kubernetes.resources.ledger import Ledger
+from mesh.kubernetes.resources.ledger import Ledger, Stored
 from mesh.kubernetes.resources.pod_findings import unmatched_names, unserved_namespace
 from mesh.kubernetes.resources.selection import settled_kinds
 from mesh.model import catalog
@@ -69,11 +70,11 @@ def istio_namespace():
 async def analyzed(api, *objects, port="http", annotations=None, is_in_mesh=True, **fields):
     """Return the findings of each object that has any, as `kubectl apply` would show them, by its name."""
     own = service("api", {"name": port, "port": 80, "targetPort": 8080})
+    own = replace(own, metadata=replace(own.metadata, annotations=annotations or {}))
     await api.backend.apply(FormatsBegin(LEVEL))
     await api.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto"}})
     for sidecar in sidecars_of(Cluster(own, POD), POD.metadata.name) if is_in_mesh else ():
         await api.backend.apply(Register(catalog.Node("n1", "10.0.0.1"), service=sidecar))
-    own = replace(own, metadata=replace(own.metadata, annotations=annotations or {}))
     cluster = cluster_of(*objects)._replace(services={own.key: own}, **fields)
     wanted = [entry for entry in wanted_in(cluster) if entry.entry]
     body = b"\n---\n".join(msgspec.json.encode(entry.candidates[0].manifest) for entry in wanted)
@@ -252,6 +253,40 @@ async def test_a_gateway_that_sends_plaintext_to_a_tls_port_is_reported(api):
     assert finding.code == "tls-missing"
     opened = {"mesh/open-ports": "80"}
     assert await analyzed(api, GATEWAY, published("shop/a", DEFAULT), SIMPLE, port="https", annotations=opened) == {}
+
+
+@pytest.mark.parametrize(("opened", "codes"), [("80", []), ("none", ["tls-rejected"])])
+async def test_the_servers_report_tls_only_to_a_port_that_is_not_open(api, opened, codes):
+    await analyzed(api, STRICT, annotations={"mesh/open-ports": opened})
+    assert await stored_codes(api, Ledger(), cluster_of(SIMPLE)) == codes
+
+
+async def stored_codes(api, ledger, cluster):
+    """Store a cluster's objects, and return the codes that `mesh check` gets from the servers."""
+    owner = "/v1/owners/kubernetes/east"
+    await api.put(owner, msgspec.json.encode(ledger.next_batch(wanted_in(cluster), settled_kinds(cluster))))
+    ledger.receive_stored(msgspec.convert((await api.get(owner)).json(), list[Stored]), 1)
+    return [row["Code"] for row in (await api.http.post("/v1/resources/analysis")).json()]
+
+
+async def test_the_servers_know_a_stored_policys_idle_accounts_while_they_exist(api):
+    await analyzed(api, STRICT)
+    names = [f"nightly-job-with-a-long-name-{number}" for number in range(40)]
+    principals = ", ".join(f"cluster.local/ns/shop/sa/{name}" for name in names)
+    policy = "AuthorizationPolicy", "shop/all", f"{{rules: [{{from: [{{source: {{principals: [{principals}]}}}}]}}]}}"
+    ledger = Ledger()
+    for missing in (1, 0, 2):
+        cluster = cluster_of(policy)._replace(accounts={Key("shop", name) for name in names[missing:]})
+        assert await stored_codes(api, ledger, cluster) == ["unknown-principal"] * missing
+
+
+@pytest.mark.parametrize(("account", "is_reported"), [("runner", False), ("other", True)])
+async def test_a_policy_for_the_pods_own_account_needs_no_intention(api, account, is_reported):
+    await analyzed(api, STRICT)
+    rules = f"[{{from: [{{source: {{principals: [cluster.local/ns/shop/sa/{account}]}}}}]}}]"
+    await stored_codes(api, Ledger(), cluster_of(("AuthorizationPolicy", "shop/all", f"{{rules: {rules}}}")))
+    found = await PolicyChecks(dict, default_allow=False).of_all(api.backend)
+    assert any(finding.code == "no-intention" for finding in found) == is_reported
 
 
 async def test_tls_to_pods_that_accept_other_callers_is_no_mistake(api):
