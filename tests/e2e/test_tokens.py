@@ -188,6 +188,10 @@ def authentication(url, **fields):
     return json.dumps({**kind, "metadata": {"name": "users"}, "spec": spec})
 
 
+def explained(mesh, *arguments, **claims):
+    return mesh.mesh("explain", *arguments, "-header", f"Authorization: {bearer(**claims)['Authorization'].decode()}")
+
+
 def key_failures(mesh):
     return {row["Service"]: row["Reason"] for row in json.loads(mesh.agent.get("/v1/mesh/traffic"))["KeyFailures"]}
 
@@ -219,9 +223,16 @@ def test_each_workload_gets_the_keys_that_its_own_intentions_allow(tmp_path):
         assert status("other") == 401
         assert "api" in keys.callers
         assert "other" not in keys.callers
+        assert "Allowed" in explained(mesh, "-from", "web", "-to", "api")
+        assert "Denied (401)" in explained(mesh, "-from", "web", "-to", "api", number=1)
+        without_keys = explained(mesh, "-from", "web", "-to", "other")
+        assert "Denied (401)" in without_keys
+        assert "policies of idp must allow other" in without_keys
         set_sources(mesh, "idp", other="allow", **{"*": "deny"})
         mesh.wait(lambda: status("other") == 200)
         assert status("api") == 200  # its last keys stay
+        for service in ("api", "other"):
+            assert "Allowed" in explained(mesh, "-from", "web", "-to", service)
 
 
 def test_a_gateway_fetches_keys_with_its_own_identity(tmp_path):
@@ -245,3 +256,5 @@ def test_a_gateway_fetches_keys_with_its_own_identity(tmp_path):
         )
         mesh.wait(lambda: (status(), status(number=1)) == (200, 401))
         assert set(keys.callers) == {"edge"}
+        assert "Allowed" in explained(mesh, "http://api.example:18443/")
+        assert "Denied (401)" in explained(mesh, "-from", "edge", "-to", "api", number=1)

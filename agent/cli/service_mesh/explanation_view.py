@@ -24,15 +24,17 @@ def print_call_explanation(found: Mapping[str, Any], caller: str, files: Mapping
         click.echo(f"{caller} calls {service} with `mesh forward`, which follows only a route without conditions")
     elif found["Listeners"]:
         click.echo(f"{caller} calls {service} at {', '.join(found['Listeners'])}")
+    elif found.get("IsGateway"):
+        click.echo(f"{caller} is a gateway, and no route for its clients to {service} was found")
     else:
         click.echo(f"{caller} has no upstream for {service}")
     _print_route(found, files, "The caller's sidecar")
 
 
-def print_url_explanation(found: Mapping[str, Any], files: Mapping[str, str]) -> None:
-    """Print a request that enters through a gateway, and the problems on its way."""
+def print_url_explanation(found: Mapping[str, Any], files: Mapping[str, str], chosen_url: str = "") -> None:
+    """Print a request that enters through a gateway, and the problems on its way. The agent has chosen `chosen_url`."""
     where = f"at {', '.join(found['Listeners'])}" if found["Listeners"] else "once it is running"
-    click.echo(printable(f"The gateway {found['Caller']} receives the request {where}"))
+    click.echo(printable(f"The gateway {found['Caller']} receives {chosen_url or 'the request'} {where}"))
     _print_route(found, files, "The gateway")
 
 

@@ -518,7 +518,7 @@ def analyze(*, files: tuple[str, ...], of_namespace: str, output_format: str, **
     "service",
     default="",
     metavar="SERVICE",
-    help="The destination service: api, api@dc2, api@peer=east or query=NAME.",
+    help="The destination: api, api@dc2, api@peer=east, query=NAME, or a DNS name or address such as 10.0.0.5:5432.",
 )
 @click.option("-client", default="", metavar="IP", help="With a URL: the address from which the request comes.")
 @click.option("-method", default="GET", show_default=True, help="The request's method.")
@@ -552,6 +552,7 @@ def explain(
 
     To preview the effect of files on all recent calls, prefer `mesh diff`.
     """
+    url, caller, service = url.strip(), caller.strip(), service.strip()
     if (service or path != "/" or port or sni) if url else (client or not (caller and service)):
         raise click.UsageError("specify either -from and -to, or a URL such as https://shop.example/cart")
     api = connect(answer_timeout_s=VALIDATION_S_MAX)
@@ -568,8 +569,8 @@ def explain(
         print_json(found if outdated is None else {**found, "Outdated": msgspec.to_builtins(outdated)})
         return
     files_by_name = {accepted.name.lower(): accepted.file for accepted in reading.accepted}
-    if url:
-        print_url_explanation(found, files_by_name)
+    if url or found.get("Url"):
+        print_url_explanation(found, files_by_name, "" if url else found["Url"])
         print_failing_instances(found)
         print_outdated(outdated)
         return
@@ -579,7 +580,7 @@ def explain(
     is_reachable = any(one["Instances"] for one in found["Destinations"])
     unknown = [] if found["Listeners"] else [found["Caller"]]
     is_remote = bool(found["RemotePaths"]) and is_local(caller)  # the hops have described the service
-    names = unknown if is_reachable or is_remote else [*unknown, service]
+    names = unknown if is_reachable or is_remote else [*unknown, found["Service"]]
     warn_unknown(api, [name for name in names if is_local(name)], has_namespaces=True)
 
 

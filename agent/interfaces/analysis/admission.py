@@ -1,6 +1,6 @@
 """The decision of a destination's sidecar on a request, made with the configuration that is rendered for it."""
 
-from collections.abc import Container, Mapping, Sequence
+from collections.abc import Mapping, Sequence
 from typing import NamedTuple
 
 import msgspec
@@ -15,6 +15,7 @@ from agent.interfaces.analysis.filters import (
     with_checked_path,
     with_sent_path,
 )
+from agent.interfaces.analysis.issuer_keys import IssuerKeys, ReadKeys
 from agent.system.net.addresses import LOOPBACK
 from mesh.authz import Verdict
 from mesh.authz.dry_run import Enforcement
@@ -27,7 +28,7 @@ from mesh.filters.ext_authz.delegation import own_rules
 from mesh.http.head import RequestHead
 from mesh.http.path import PathRedirect
 from mesh.jwt.callers import Identified
-from mesh.jwt.rules import KeySource, Provider
+from mesh.jwt.rules import Provider
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import TERMINATING_KIND, Proxy, Service
 from mesh.model.guarded_ports import guarded_ports
@@ -154,12 +155,11 @@ class InboundSidecar:
         )
 
     async def decide(
-        self, caller: ServiceRef, head: RequestHead, fetchable: Container[KeySource] = (), address: str = ""
+        self, caller: ServiceRef, head: RequestHead, read_keys: ReadKeys | None = None, address: str = ""
     ) -> tuple[Admission, str]:
         """Return the decision, and the path and query that the application receives, if the listener forwards HTTP.
 
-        If the request has a JWT, keys are fetched, but only from `fetchable`: a caller must not choose the URLs and
-        files that the agent opens.
+        `read_keys` is called only if the request has a JWT.
         """
         rendered = self._rendered
         if rendered is None:
@@ -174,7 +174,9 @@ class InboundSidecar:
         except PathRedirect as redirect:
             effect = f"redirects to {redirect.path.decode()}"
             return Admission(307, f"path normalization, which {effect}", f"path normalization {effect}"), ""
-        decision = await self._decide_request(caller, head, rendered, fetchable, address)
+        decision = await self._decide_request(
+            caller, head, rendered, read_keys or IssuerKeys().of(self._service, None), address
+        )
         relayed = rendered.relayed
         if decision.status == 200 and relayed and not connection_verdict(relayed, caller, address).allowed:
             decision = decision.with_remark("connections that are not HTTP are denied")
@@ -196,10 +198,10 @@ class InboundSidecar:
         caller: ServiceRef,
         head: RequestHead,
         rendered: _Rendered,
-        fetchable: Container[KeySource],
+        read_keys: ReadKeys,
         address: str,
     ) -> Admission:
-        call, failures = await run_filters(rendered.rules, caller, head, rendered.issuers, fetchable, address)
+        call, failures = await run_filters(rendered.rules, caller, head, rendered.issuers, read_keys, address)
         access = call.state(AccessState)
         rejection, problem = jwt_outcome(access.jwt, failures)
         if rejection is not None:

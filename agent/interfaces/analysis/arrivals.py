@@ -1,18 +1,18 @@
 """The authorization of an explained request at each instance that can receive it."""
 
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
 from agent.cluster.state.backend import Backend
 from agent.host.sidecars.registered import intentions_of
 from agent.interfaces.analysis.admission import Admission, InboundSidecar
 from agent.interfaces.analysis.implied_intentions import with_implied
+from agent.interfaces.analysis.issuer_keys import IssuerKeys
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.route_choice import Share
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import PermissionDenied
 from mesh.http.head import RequestHead
-from mesh.jwt.rules import KeySource
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.destinations import remote_label
@@ -103,14 +103,14 @@ class Arrivals:
         *,
         default_allow: bool,
         from_http: bool,
-        fetchable: Container[KeySource],
+        keys: IssuerKeys,
         from_gateway: bool = False,
         is_opaque: bool = False,
         address: str = "",
     ) -> None:
         self._from_gateway = from_gateway
         self.caller, self._located, self._config, self._intentions = caller, located, config, intentions
-        self._default_allow, self.from_http, self._fetchable = default_allow, from_http, fetchable
+        self._default_allow, self.from_http, self._keys = default_allow, from_http, keys
         self._is_opaque = is_opaque  # a sidecar that detects protocols would not see HTTP
         self._budget, self._address = ARRIVALS_MAX, address
 
@@ -125,7 +125,7 @@ class Arrivals:
             intentions,
             default_allow=default_allow,
             from_http=self.from_http,
-            fetchable=self._fetchable,
+            keys=self._keys.in_other_cluster(),
             from_gateway=self._from_gateway,
             is_opaque=self._is_opaque,
         )
@@ -180,7 +180,7 @@ class Arrivals:
             return Arrival(sidecar.protocol, hidden_decision(hidden))
         is_distant = self._is_distant(intentions or ())
         caller = OtherHostRef.of(self.caller) if is_distant else self.caller
-        admission, path = await sidecar.decide(caller, head, self._fetchable, self._address)
+        admission, path = await sidecar.decide(caller, head, self._keys.of(service, row), self._address)
         if admission.status == 403 and admission.is_default and len(shared) < len(own.destinations):
             admission = admission.with_remark(f"the token may not read the intentions for all of {own.namespace}")
         if is_distant and admission.status != 200:

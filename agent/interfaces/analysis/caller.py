@@ -4,8 +4,9 @@ from typing import NamedTuple
 
 from agent.interfaces.analysis.located import Located
 from mesh.kubernetes.intention_gaps import misnamed_caller
-from mesh.model.catalog import GATEWAY_KINDS
+from mesh.model.catalog import GATEWAY_KINDS, Proxy
 from mesh.model.check import ServiceHealth
+from mesh.model.host_workloads import KIND_KEY
 from mesh.model.users import UserRef, is_user_name
 from mesh.model.workload_identity import caller_identity
 from mesh.names import ServiceRef, fold, qualified_name
@@ -28,6 +29,21 @@ class Caller(NamedTuple):
     def address(self) -> str:
         """The first instance's address, which authorization policies can match."""
         return next((row.service.address or row.node.address for row in self.instances), "")
+
+    @property
+    def proxies(self) -> list[Proxy]:
+        """The settings of its sidecars."""
+        return [row.service.proxy for row in self.instances if row.service.proxy]
+
+    @property
+    def is_transparent(self) -> bool:
+        """True if all its sidecars capture its connections."""
+        return bool(self.proxies) and all(proxy.mode == "transparent" for proxy in self.proxies)
+
+    @property
+    def is_host_workload(self) -> bool:
+        """True if all its instances are containers or units."""
+        return bool(self.instances) and all(KIND_KEY in row.service.meta for row in self.instances)
 
     @property
     def labels(self) -> Labels:

@@ -12,11 +12,11 @@ from agent.cluster.state.chain_check import offload, proposed_entries, stored_en
 from agent.common.rpc.calls import EdgesGathered
 from agent.interfaces.analysis.admission import Admission
 from agent.interfaces.analysis.arrivals import UNKNOWN_STATUS, Arrival, Arrivals, Intentions, strictest_decision
-from agent.interfaces.analysis.called_tag import service_and_tag
 from agent.interfaces.analysis.caller import Caller, find_caller
 from agent.interfaces.analysis.checks.external_rules import bypass_problems
 from agent.interfaces.analysis.external_calls import Calls, calls_to, direct_admission, host_admission
 from agent.interfaces.analysis.filters import config_of, with_checked_path
+from agent.interfaces.analysis.issuer_keys import AskHosts, IssuerKeys
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.path_effects import moving_calls, sidecar_effects
 from agent.interfaces.analysis.pod_ports import DialedPod, dialed_pod
@@ -31,8 +31,7 @@ from agent.interfaces.analysis.route_choice import (
     SkippedRule,
     header_values,
 )
-from agent.system.net.addresses import LOOPBACK
-from mesh.authz.connections import callable_services
+from agent.system.net.addresses import LOOPBACK, join_address
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError, InvalidRequest, ProtocolError
@@ -50,9 +49,9 @@ from mesh.model.destinations import (
     upstream_label,
 )
 from mesh.model.guarded_ports import guarded_ports
-from mesh.model.host_workloads import KIND_KEY
 from mesh.model.kubernetes_services import DECLARING_KIND, NODE_KEY, declared_namespace
 from mesh.model.neighbours import neighbours_among
+from mesh.model.networks import canonical_address
 from mesh.model.node_ports import pod_network
 from mesh.model.ports import application_ports
 from mesh.model.workload_ports import listening_ports
@@ -93,6 +92,8 @@ from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.ports import Port, without_port
 from mesh.traffic.remote_chains import RemoteInputs, destination_chain
 from mesh.traffic.service_resources import parse_target
+lazy from agent.interfaces.analysis.called_address import CalledName, called_name, unknown_address
+lazy from agent.interfaces.analysis.served_names import is_unserved, unserved_denial
 
 GatherTowards = Callable[[str], Awaitable[EdgesGathered]]
 
@@ -204,8 +205,10 @@ class Explanation(msgspec.Struct, frozen=True):
     detected: tuple[str, ...] = ()  # under `auto`, the protocols that the caller's sidecars have seen
     called: tuple[str, ...] = ()  # the services of this cluster to which the route sends it
     is_decided_by_caller: bool = False  # its proxy calls them without a sidecar
-    is_closed_by_caller: bool = False  # the call is denied before it reaches the destination's sidecar
+    is_unserved: bool = False  # the caller's sidecar denies the call, so no route applies
+    is_closed_by_caller: bool = False  # it does so without a response
     ineffective: tuple[IneffectiveRules, ...] = ()  # on each of the caller's paths to the service
+    url: str = ""  # of a request that enters through a gateway
 
 
 async def explain(
@@ -216,6 +219,7 @@ async def explain(
     datacenter: str,
     default_allow: bool,
     gather: GatherTowards,
+    ask_hosts: AskHosts | None = None,
 ) -> Explanation:
     """Explain a request as if the proposed entries were stored. The result contains only what `backend` may read.
 
@@ -225,11 +229,11 @@ async def explain(
     new = proposed_entries(proposed, applied)
     located, intentions = Located(backend), Intentions(backend, new.values())
     caller = await find_caller(asked.caller, located)
-    label, tag, pod = await _destination(backend, asked, caller, located, applied, datacenter)
-    remote = RemoteCalls(backend, located, datacenter)
+    dialed, pod = await _destination(backend, asked, caller, located, applied, datacenter)
+    label, tag, remote = dialed.name, dialed.tag, RemoteCalls(backend, located, datacenter)
     await remote.begin(label)
     config, chain = await _compile(label, applied | new, caller, located, remote.inputs, datacenter)
-    asked = replace(asked, caller=caller.service, service=chain.service if query_in(label) else split_label(label)[0])
+    asked = _as_resolved(asked, caller, dialed, chain)
     services, imported = followed_services(chain), imported_services(chain)
     await remote.read(imported)
     # A sidecar knows only the instances of the chain's targets: after a redirect, not those of the service itself.
@@ -241,13 +245,14 @@ async def explain(
     rows = located.instances.get(label, ()) if is_local(label) else ()
     inputs = UpstreamInputs(chain, followed, located.registered, rows)
     inputs, chain = inputs_for_tag(inputs, chain, tag, datacenter) if tag else (inputs, chain)
-    called = CalledPort(label, asked.port, caller.instances, inputs, here).at_pod(pod)
+    called = CalledPort(label, asked.port, caller.instances, inputs, here).at_pod(pod).at(dialed, caller, config)
     listeners = tuple(dict.fromkeys(_listeners(label, caller.instances, config, called)))
     if not _is_known(label, chain, located) and (host := _external_host(label, called, here)) is not None:
         _config, chain = await _compile(host.label, applied | new, caller, located, remote.inputs, datacenter)
         external = await _call_to_host(asked, caller, host, chain, config, intentions, located, settings)
         return replace(external, listeners=listeners)
-
+    if canonical_address(label) and not located.instances.get(label):
+        raise unknown_address(label)
     listener, choice, reports = await _route(asked, called, caller, applied | new, located, gather)
     is_http, detects = listener.protocol == "http", called.listener.detects
     arrivals = Arrivals(
@@ -258,44 +263,82 @@ async def explain(
         default_allow=default_allow,
         from_http=is_http,
         is_opaque=not is_http and bool(asked.server_name or detects),
-        fetchable=await offload(applied, partial(key_sources, applied)),
+        keys=IssuerKeys(await offload(applied, partial(key_sources, applied)), ask_hosts),
         address=caller.address,
     )
-    targets = {display_name(one.name): (one, called.render) for one in (chain.target, *chain.targets)}
-    destinations, decided, paths = await destinations_of(choice, services, arrivals, reports, remote, targets)
+    services = (*services, label) if dialed.instance else services  # a redirect does not apply at every address
+    destinations, decided, paths = await destinations_of(choice, services, arrivals, reports, remote, called.targets)
     onward = tuple(_gateway_calls(choice, caller, located.registered, "" if is_http else asked.server_name))
     direct = direct_admission(choice.shares, calls) or (_TO_GATEWAY if onward and not decided else None)
     if not decided:  # no instance receives the request: report what the service's sidecars would decide
         decided = [("", await _without_receiver(asked, choice, located, arrivals))]
     arrival = strictest_decision(decided)
     admission = _unless_mismatched(direct or arrival.admission, asked, arrival, reports)
-    may_close = admission.status == 403 and not (called.neighbours or called.guarding) and not is_http
     effects = partial(_path_effects, asked, caller, called, inputs, config, choice, datacenter, is_http=is_http)
     moves, ineffective = await offload({}, effects, rows=len(rows))
-    remarks = (f"only instances with the tag {tag}",) if tag else moves
+    routed = _with_route(choice, called, caller, config, asked.service, admission, dialed, moves)
+    explanation = replace(
+        routed,
+        protocol=_shown_protocol(listener, called, arrival),
+        listeners=listeners,
+        destinations=destinations,
+        remote_paths=paths,
+        gateway_calls=onward,
+        is_decided_by_caller=direct is not None,
+        detected=_detected_protocols(reports) if detects else (),
+        ineffective=ineffective,
+    )
+    unserved = partial(is_unserved, backend, caller, label, located, intentions, config.entries)
+    if called.neighbours or called.guarding or pod or not await unserved(default_allow=default_allow):
+        return explanation
+    return _denied_by_caller(explanation, is_closed=not (is_http and dialed.reports_denials(caller)))
+
+
+def _with_route(
+    choice: RouteChoice,
+    called: CalledPort,
+    caller: Caller,
+    config: EffectiveConfig,
+    service: str,
+    admission: Admission,
+    dialed: CalledName,
+    moves: Sequence[str],
+) -> Explanation:
+    """Return the part of an explanation that follows from the caller's route and the decision."""
+    is_remote = split_label(dialed.name)[1].peer or query_in(dialed.name)
+    remarks = (f"only instances with the tag {dialed.tag}",) if dialed.tag else moves
     return Explanation(
-        _shown_protocol(listener, called, arrival),
-        listeners,
-        () if split_label(label)[1].peer or query_in(label) else tuple(map(str, config.service(asked.service).sources)),
+        called.protocol,
+        (),
+        () if is_remote else tuple(map(str, config.service(service).sources)),
         choice.skipped,
         choice.rule,
         choice.action,
         (*choice.extras, *_chosen_by_caller(called, choice), *remarks),
-        destinations,
-        admission.with_remark(caller.remark) if caller.remark else admission,
+        (),
+        admission.with_remark(caller.remark),
         called.port,
         called.other_names,
         choice.responses,
         caller.service,
         problems=tuple(_undeclared_problems(called.render, choice)),
-        service=label,
-        remote_paths=paths,
-        gateway_calls=onward,
-        is_decided_by_caller=direct is not None,
-        is_closed_by_caller=may_close and await _closes(caller, label, intentions, default_allow=default_allow),
+        service=dialed.name,
         called=called_services(choice),
-        detected=_detected_protocols(reports) if detects else (),
-        ineffective=ineffective,
+    )
+
+
+def _as_resolved(asked: ExplainedRequest, caller: Caller, dialed: CalledName, chain: Chain) -> ExplainedRequest:
+    """Return the request with the names of its services. One to an instance's address keeps that as its host."""
+    service = chain.service if query_in(dialed.name) else split_label(dialed.name)[0]
+    headers = (*asked.headers, ("host", asked.service)) if dialed.instance else asked.headers
+    return replace(asked, caller=caller.service, service=service, port=dialed.port, headers=headers)
+
+
+def _denied_by_caller(explanation: Explanation, *, is_closed: bool) -> Explanation:
+    """Return the explanation of a call that no route gets, because the caller's sidecar does not serve the name."""
+    denial = unserved_denial(explanation.caller, explanation.service, explanation.called, explanation.admission)
+    return replace(
+        explanation, admission=denial, responses=(), gateway_calls=(), is_unserved=True, is_closed_by_caller=is_closed
     )
 
 
@@ -374,17 +417,6 @@ def _is_known(label: str, chain: Chain, located: Located) -> bool:
     return any(located.instances[name] for name in (label, *(() if chain.service_ports else followed_services(chain))))
 
 
-async def _closes(caller: Caller, label: str, intentions: Intentions, *, default_allow: bool) -> bool:
-    """Return whether the caller is a container or unit whose sidecar has no listener for the service."""
-    sidecars = [(row.service.meta, row.service.proxy) for row in caller.instances if row.service.proxy]
-    upstreams = {fold(upstream.destination_name) for _, proxy in sidecars for upstream in proxy.upstreams}
-    are_workloads = bool(sidecars) and all(KIND_KEY in meta for meta, _ in sidecars)
-    if not are_workloads or not is_local(label) or fold(label) in upstreams:
-        return False
-    rules = await intentions.of(label) or ()
-    return not callable_services(rules, source=caller.service, services=(label,), default_allow=default_allow)
-
-
 async def _without_receiver(
     asked: ExplainedRequest, choice: RouteChoice, located: Located, arrivals: Arrivals
 ) -> Arrival:
@@ -450,12 +482,14 @@ def _gateway_calls(
 
 async def _destination(
     backend: Backend, asked: ExplainedRequest, caller: Caller, located: Located, applied: Entries, datacenter: str
-) -> tuple[str, str, DialedPod | None]:
-    """Return the label of the called service, the tag in its name, and the pod if the call is for a pod's own port."""
-    name, tag = await service_and_tag(backend, asked.service)
-    label = await _called_label(name, caller, located, applied, datacenter)
-    pod = await dialed_pod(backend, located, label, asked.port)
-    return pod.service if pod else label, tag, pod
+) -> tuple[CalledName, DialedPod | None]:
+    """Return what the caller dials, with the service's label as its name, and the pod if that is a pod's own port."""
+    dialed = await called_name(backend, asked.service, asked.port, caller, located, datacenter)
+    if dialed.instance is not None:
+        return dialed, None
+    label = await _called_label(dialed.name, caller, located, applied, datacenter)
+    pod = await dialed_pod(backend, located, label, dialed.port)
+    return replace(dialed, name=pod.service if pod else label), pod
 
 
 async def _called_label(text: str, caller: Caller, located: Located, applied: Entries, datacenter: str) -> str:
@@ -465,6 +499,8 @@ async def _called_label(text: str, caller: Caller, located: Located, applied: En
         if not (name and (origin or query_in(text))):
             raise InvalidRequest(f"{text!r} is not a service; write api, api@dc2, api@peer=east or query=NAME")
         return name if origin.datacenter == datacenter else text
+    if canonical_address(text):
+        return text
     named = (await find_caller(text, located)).service
     qualified = qualified_name(*text.rpartition(".")[::2])
     is_unknown = named == text and not located.instances[named]
@@ -473,10 +509,9 @@ async def _called_label(text: str, caller: Caller, located: Located, applied: En
         await located.read((qualified,))
     elif named != text:
         raise InvalidRequest(f"sidecars call a service by its name alone: explain a call to {named}")
-    proxies = [row.service.proxy for row in caller.instances if row.service.proxy]
-    declared = {upstream_label(one, datacenter) for proxy in proxies for one in proxy.upstreams}
+    declared = {upstream_label(one, datacenter) for proxy in caller.proxies for one in proxy.upstreams}
     same_name = [label for label in declared if is_label_of(label, named)]
-    is_transparent = any(proxy.mode == "transparent" for proxy in proxies)
+    is_transparent = any(proxy.mode == "transparent" for proxy in caller.proxies)
     return same_name[0] if len(same_name) == 1 and not is_local(same_name[0]) and not is_transparent else named
 
 
@@ -529,6 +564,7 @@ class CalledPort:
         self.protocol = render.protocol(self.port, is_declared=True)
         self.listener = render.listener("", upstream.local_bind_port)
         self.neighbours = tuple(neighbours_among(callers, facts.instances.get(label, ())))
+        self.address = ""  # of the instance that the caller has dialed
         self.dialed_instance = ""  # the endpoint ID of the neighbour, if `listener` leads only to the dialed one
         number = int(wanted) if wanted.isdecimal() else 0
         self.guarding = next((row for row in facts.discovered if number in guarded_ports(row.service)), None)
@@ -543,6 +579,21 @@ class CalledPort:
         if pod is not None:
             self.listener, self.port, self.exists, self.other_names = pod.listener(self.render), pod.port, True, ()
         return self
+
+    def at(self, dialed: CalledName, caller: Caller, config: EffectiveConfig) -> CalledPort:
+        """Use the listener for an instance's own address, if one is dialed, and return this port."""
+        if dialed.instance is not None:
+            self.listener = dialed.instance.listener(caller, self._inputs, config.entries, self._here)
+            self.address, self.exists, self.neighbours = join_address(dialed.instance.address), True, ()
+        return self
+
+    @property
+    def targets(self) -> dict[str, tuple[ChainTarget, UpstreamRender]]:
+        """The chain's targets by name, each with its renderer."""
+        chains = filter(None, (self._chain.dialed, self._chain))
+        return {
+            display_name(one.name): (one, self.render) for chain in chains for one in (chain.target, *chain.targets)
+        }
 
     def _call_undeclared(self, number: int, row: ServiceHealth, address: str, callers: Sequence[ServiceHealth]) -> None:
         """Use the listener for a neighbour's other ports, unless it declares this one. 0 is its default port."""
@@ -751,6 +802,9 @@ def _listeners(
     label: str, callers: Iterable[ServiceHealth], config: EffectiveConfig, called: CalledPort
 ) -> Iterator[str]:
     """Yield the node and address of each listener at which the caller reaches the service's port."""
+    if called.address:
+        yield f"an instance's address, {called.address}"
+        return
     if called.guarding:
         yield f"only an instance's address, such as {called.guarding.node.address}"
         return

@@ -1,12 +1,11 @@
 """The inputs with which `mesh explain` runs the filters of a listener or a route (`mesh.filters.chain`)."""
 
 import time
-from collections.abc import Container, Iterable, Sequence
+from collections.abc import Iterable, Sequence
 from typing import NamedTuple
 
-from agent.cluster.jwks.fetch import fetch_keys
+from agent.interfaces.analysis.issuer_keys import ReadKeys
 from mesh.authz import Policy, Verdict
-from mesh.errors import Unreachable
 from mesh.filters.access import ExplainedAccess, FilterContext, ListenerRouting, tested_claims
 from mesh.filters.base import Call
 from mesh.filters.ext_authz import ExtAuthzProvider
@@ -14,8 +13,7 @@ from mesh.filters.order import in_order
 from mesh.filters.paths.filter import listener_stages
 from mesh.http.head import RequestHead
 from mesh.jwt.callers import Callers
-from mesh.jwt.issuer_hosts import issuer_host
-from mesh.jwt.rules import KeySource, Provider
+from mesh.jwt.rules import Provider
 from mesh.names import ServiceRef
 from mesh.proxy.replies import Reply
 from mesh.proxy.resources import Listener
@@ -26,8 +24,6 @@ from mesh.proxyconfig.listener import AuthorizationConfig, HttpConfig, ListenerC
 from mesh.resources.token_providers import with_keys
 from mesh.traffic.route import Rule
 lazy from mesh.filters.chain import Modules, explain_filters, final_filters, listener_filters, module_builders
-
-_WITHOUT_IDENTITY = "; a proxy may still have these keys, because only it may fetch them through the mesh"
 
 
 class AnyConnection(NamedTuple):
@@ -87,7 +83,7 @@ async def run_filters(
     caller: ServiceRef,
     head: RequestHead,
     issuers: Sequence[Provider],
-    fetchable: Container[KeySource],
+    read_keys: ReadKeys,
     address: str = "",
 ) -> tuple[Call, list[str]]:
     """Pass a request through a listener's filters. Also return a message for each key that could not be fetched."""
@@ -95,7 +91,7 @@ async def run_filters(
     access.ext_authz, access.login_providers = config.ext_authz, config.logins
     access.compile_policy(config)
     access.reads_addresses = bool(address)
-    access.jwt, failures = await jwt_verifier(head, tested_claims(config), issuers, fetchable)
+    access.jwt, failures = await jwt_verifier(head, tested_claims(config), issuers, read_keys)
     explain_filters(listener_filters(access, None, None, _modules(config)), call)
     return call, failures
 
@@ -128,28 +124,10 @@ def _modules(config: AuthorizationConfig) -> Modules:
 
 
 async def jwt_verifier(
-    head: RequestHead, claims: frozenset[str], issuers: Sequence[Provider], fetchable: Container[KeySource]
+    head: RequestHead, claims: frozenset[str], issuers: Sequence[Provider], read_keys: ReadKeys
 ) -> tuple[Callers | None, list[str]]:
     """Return a verifier with the issuers' keys, or None if the request has no JWT, and the failures to fetch them."""
     if not Callers(with_keys(issuers, lambda _source: ""), claims).has_tokens(head):
         return None, []
-    keys, failures = await _fetch_keys(issuers, fetchable)
+    keys, failures = await read_keys(dict.fromkeys(one.source for one in issuers if one.source is not None))
     return Callers(with_keys(issuers, lambda source: keys.get(source, "")), claims), failures
-
-
-async def _fetch_keys(
-    issuers: Iterable[Provider], fetchable: Container[KeySource]
-) -> tuple[dict[KeySource, str], list[str]]:
-    """Return the issuers' keys by source, and a message for each source that could not be fetched."""
-    keys: dict[KeySource, str] = {}
-    failures: list[str] = []
-    for source in dict.fromkeys(one.source for one in issuers if one.source is not None):
-        if source not in fetchable:
-            failures.append(f"the keys at {source} are not fetched until the resource is applied")
-            continue
-        try:
-            keys[source] = await fetch_keys(source)
-        except Unreachable as error:
-            is_service = bool(issuer_host(source, is_pod=False))
-            failures.append(f"{error}{_WITHOUT_IDENTITY if is_service else ''}")
-    return keys, failures

@@ -9,6 +9,7 @@ from agent.interfaces.analysis.admission import Admission
 from agent.interfaces.analysis.arrivals import Arrivals, Intentions, strictest_decision
 from agent.interfaces.analysis.caller import find_caller
 from agent.interfaces.analysis.explanation import Destination, ExplainedRequest, Explanation, Instance
+from agent.interfaces.analysis.issuer_keys import AskHosts, IssuerKeys
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.remote_calls import RemoteCalls
 from agent.interfaces.analysis.remote_hops import Hop, RemotePath, authorization_hop, cluster_hops, local_gateway_hop
@@ -27,7 +28,13 @@ from mesh.resources.key_sources import key_sources
 
 
 async def explain_inbound(
-    backend: Backend, asked: ExplainedRequest, proposed: Iterable[ConfigEntry], *, datacenter: str, default_allow: bool
+    backend: Backend,
+    asked: ExplainedRequest,
+    proposed: Iterable[ConfigEntry],
+    *,
+    datacenter: str,
+    default_allow: bool,
+    ask_hosts: AskHosts | None = None,
 ) -> Explanation:
     """Explain the local part of a request whose caller is a label such as `web@dc2`. Its routes are not known here."""
     (name, origin), service = split_label(asked.caller), asked.service
@@ -45,7 +52,7 @@ async def explain_inbound(
         Intentions(backend, new.values()),
         default_allow=default_allow,
         from_http=False,
-        fetchable=await offload(applied, partial(key_sources, applied)),
+        keys=IssuerKeys(await offload(applied, partial(key_sources, applied)), ask_hosts),
     )
     rows = located.instances[service]
     endpoints = tuple(endpoint_of(row, row.service.address or row.node.address, 0, only_passing=False) for row in rows)

@@ -1,6 +1,6 @@
 """The explanation of a request from outside the mesh, from its URL through a gateway to the instances."""
 
-from collections.abc import Awaitable, Callable, Container, Iterable, Iterator
+from collections.abc import Awaitable, Callable, Iterable, Iterator
 from functools import partial
 from typing import Final
 
@@ -24,6 +24,7 @@ from agent.interfaces.analysis.external_calls import calls_to, direct_admission
 from agent.interfaces.analysis.filters import connection_verdict, final_notes, run_filters, with_checked_path
 from agent.interfaces.analysis.gateway_entry import Entry, Url, find_entry, gateway_views, parse_url
 from agent.interfaces.analysis.gateway_state import GatewayState
+from agent.interfaces.analysis.issuer_keys import AskHosts, IssuerKeys
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.path_effects import gateway_effects
 from agent.interfaces.analysis.remote_calls import RemoteCalls
@@ -33,7 +34,6 @@ from mesh.filters.access import AccessState
 from mesh.findings.finding import NAMES_MAX
 from mesh.http.head import RequestHead
 from mesh.http.path import PathRedirect
-from mesh.jwt.rules import KeySource
 from mesh.model.catalog import Upstream
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import is_local
@@ -64,6 +64,7 @@ async def explain_url(
     default_allow: bool,
     gather: GatherTowards,
     caller: ServiceRef | None = None,
+    ask_hosts: AskHosts | None = None,
 ) -> Explanation:
     """Explain a request for `asked.url`. `asked.caller` names the gateway, or is empty to find it from the URL.
 
@@ -85,15 +86,14 @@ async def explain_url(
         entry.view.authorize((), default_allow=default_allow)
         await offload(state.stored, partial(entry.view.render, {}, {}))
         entry = await offload(state.stored, find)
-    fetchable = await offload(state.applied, partial(key_sources, state.applied))
-    head, admission = await _enter_gateway(entry, url, asked, fetchable, caller)
+    keys = IssuerKeys(await offload(state.applied, partial(key_sources, state.applied)), ask_hosts)
+    head, admission = await _enter_gateway(entry, url, asked, keys, caller)
     admission = hidden_decision("all services") if is_hidden else admission
     choice = _choose_route(entry, url, head) if admission.status == 200 else RouteChoice("", "")
     if choice.matched is not None and entry.config is not None and entry.config.authorization is not None:
         admission = admission.with_remark("; ".join(final_notes(entry.config.authorization, choice.matched, head)))
-    targets = entry.view.renderer.needs(
-        state.config, entry.view.facts.service, remotes=located.remotes.clusters
-    ).targets
+    own = entry.view.facts.service
+    targets = entry.view.renderer.needs(state.config, own, remotes=located.remotes.clusters).targets
     chosen = {without_port(share.target.name) for share in choice.shares}
     by_name = {display_name(name): one for name, one in targets.items() if display_name(name) in chosen}
     resolved = by_name.values()
@@ -110,7 +110,6 @@ async def explain_url(
         entry = find_entry([entry.view], url, head.authority.decode(), state)
         choice = _choose_route(entry, url, head)
     is_http = entry.chain is not None and entry.chain.protocol == "http"
-    own = entry.view.facts.service
     arrivals = Arrivals(
         declared_identity(own.service, own.meta),
         located,
@@ -118,7 +117,7 @@ async def explain_url(
         intentions,
         default_allow=default_allow,
         from_http=is_http,
-        fetchable=fetchable,
+        keys=keys,
         from_gateway=True,
     )
     await located.read((own.service,))
@@ -141,6 +140,7 @@ async def explain_url(
         problems=_problems(entry, choice.rule, state),
         remote_paths=paths,
         called=called_services(choice),
+        url=asked.url,
         ineffective=await offload(state.stored, partial(_ineffective_rules, entry, choice, state, datacenter)),
     )
 
@@ -196,7 +196,7 @@ def _render(chain: Chain, located: Located, here: CallerContext) -> tuple[ChainT
 
 
 async def _enter_gateway(
-    entry: Entry, url: Url, request: ExplainedRequest, fetchable: Container[KeySource], caller: ServiceRef | None
+    entry: Entry, url: Url, request: ExplainedRequest, keys: IssuerKeys, caller: ServiceRef | None
 ) -> tuple[RequestHead, Admission]:
     """Return the request as the gateway's routes see it, and the gateway's own decision."""
     head, chain, listener = request.sent, entry.config, entry.listener
@@ -228,7 +228,8 @@ async def _enter_gateway(
         except UnderscoreInName as error:
             return head, _rejection(400, f"the header name {error} has an underscore")
         issuers = listener_issuers(entry.view.facts, entry.members[0].listener, rules.route_claims, [])
-        call, failures = await run_filters(rules, client, head, issuers, fetchable)
+        read_keys = keys.of(name, next(iter(entry.view.rows), None))
+        call, failures = await run_filters(rules, client, head, issuers, read_keys)
         access = call.state(AccessState)
         rejection, problem = jwt_outcome(access.jwt, failures)
         if rejection is not None:

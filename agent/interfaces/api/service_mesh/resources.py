@@ -21,8 +21,9 @@ from agent.interfaces.analysis.checks.intentions import intention_findings, read
 from agent.interfaces.analysis.checks.policies import DEFAULTS_KINDS, PolicyChecks
 from agent.interfaces.analysis.cut_calls import CutCalls
 from agent.interfaces.analysis.dry_run import Proposal
-from agent.interfaces.analysis.explanation import Destination, ExplainedRequest, GatherTowards, explain
+from agent.interfaces.analysis.explanation import Destination, ExplainedRequest, Explanation, GatherTowards, explain
 from agent.interfaces.analysis.gateway_state import GatewayReader, GatewayState
+from agent.interfaces.analysis.issuer_keys import AskHosts
 from agent.interfaces.analysis.remote_hops import RemotePath
 from agent.interfaces.analysis.route_choice import LocalResponse
 from agent.interfaces.analysis.workloads import MemberTags
@@ -52,13 +53,14 @@ from mesh.gateways.ingress.preview import preview_notes
 from mesh.gateways.resource_access import may_manage, may_manage_service, require_operator, require_resources
 from mesh.gateways.route_claims import ENTRY_KINDS
 from mesh.gateways.unserved import is_route, unserved_routes
+from mesh.model.catalog import EDGE_KINDS
 from mesh.model.command import EntriesApply
 from mesh.model.config_entry import RESOURCE, ConfigEntry
 from mesh.model.destinations import is_local, split_label
 from mesh.model.networks import canonical_address
 from mesh.model.ownership import owner_of, require_local, require_owner
-from mesh.model.query import GetConfigEntry, ListConfigEntries, ListIntentions, ReadOptions
-from mesh.names import fold, qualified_name
+from mesh.model.query import GetConfigEntry, ListConfigEntries, ListIntentions, ListServiceHealth, ReadOptions
+from mesh.names import ServiceRef, fold, qualified_name
 from mesh.proxyconfig.ineffective_rules import IneffectiveRules
 from mesh.proxyconfig.restrictions import require_enforced
 from mesh.resources.document import Document, document_of
@@ -69,6 +71,7 @@ lazy from agent.interfaces.analysis.checks.egress import egress_findings
 lazy from agent.interfaces.analysis.checks.gateway_routes import gateway_route_findings, without_repeats
 lazy from agent.interfaces.analysis.checks.routes import WRONG_NAMESPACE, route_findings
 lazy from agent.interfaces.analysis.checks.traffic_config import analyse
+lazy from agent.interfaces.analysis.gateway_urls import explain_from_gateway
 lazy from agent.interfaces.analysis.inbound_explanation import explain_inbound
 lazy from agent.interfaces.analysis.path_notes import path_notes
 lazy from agent.interfaces.analysis.team_view import (
@@ -154,6 +157,8 @@ class RequestExplanation(TypedDict):
     """An explanation of how a request would be routed and authorized."""
 
     Caller: Annotated[str, "The name of the calling service, or of the gateway that receives the URL"]
+    IsGateway: Annotated[bool, "True if the caller is a gateway"]
+    Url: Annotated[str, "The URL that enters through the gateway; empty if no route to the destination was found"]
     Protocol: str
     DetectedProtocols: Annotated[tuple[str, ...], "Under `auto`, what the caller's sidecars have seen: `http`, `tcp`"]
     PortName: Annotated[str, "The name of the port that is called; empty if it has none"]
@@ -174,6 +179,7 @@ class RequestExplanation(TypedDict):
         "The status from the destination's sidecar; 200 if it forwards, 0 if the token may not read "
         "intentions or it was not evaluated",
     ]
+    DeniedByCaller: Annotated[bool, "True if the caller's own sidecar denies the call before any route applies"]
     ClosedByCaller: Annotated[bool, "True if the caller's own sidecar closes the connection, so it gets no status"]
     Enforced: Annotated[bool, "False if the destination has no sidecar, so that no rule decides"]
     Bypasses: Annotated[list[str], "The ways to reach the destination without passing its rules"]
@@ -229,6 +235,7 @@ class ResourcesApi(StateFamily):
         gateways: GatewayReader | None = None,
         older_agents: Callable[[], Awaitable[Sequence[OlderAgents]]] | None = None,
         cut_calls: CutCalls | None = None,
+        ask_hosts: AskHosts | None = None,
     ) -> None:
         """Create the endpoints.
 
@@ -237,6 +244,7 @@ class ResourcesApi(StateFamily):
         """
         super().__init__(backend, datacenter)
         self._gather = gather
+        self._ask_hosts = ask_hosts
         self._cut_calls = cut_calls
         self._members = members
         self._older_agents = older_agents
@@ -489,7 +497,8 @@ class ResourcesApi(StateFamily):
         query=("source", "destination", "method", "path", "header", "port", "sni", "url", "client"),
         parameters={
             "path": "The request path, with its query string",
-            "header": (TEXTS, "A request header, as `name:value`; repeatable"),
+            "header": (TEXTS, "A request header, as `name:value`, or one on each line; repeatable"),
+            "destination": "The called service, a DNS name or an IP address, optionally with a port",
             "port": "The name or number of the service's port",
             "sni": "The server name of a TLS connection",
             "url": "The URL of a request that enters through a gateway, in place of `destination` and `path`",
@@ -501,44 +510,18 @@ class ResourcesApi(StateFamily):
     @_rejects_as_apply
     async def _explain(self, request: ApiRequest) -> ApiResponse:
         backend, proposed = await self._to_analyze(request)
-        params = request.params
-        source, destination = params.get("source"), params.get("destination")
-        url, client = params.get("url") or "", params.get("client") or ""
-        if bool(url) == bool(destination) or not (url or source):
-            raise InvalidRequest("the query parameters source and destination are both required, or else url")
-        if client and not canonical_address(client):
-            raise InvalidRequest("the query parameter client must be an IP address")
-        headers = tuple(
-            (name, value.strip()) for name, _, value in (one.partition(":") for one in params.all("header"))
+        requested = _explained_request(request)
+        source, destination = requested.caller, requested.service
+        _require_own_service(request, "" if requested.url else _catalog_name(destination))
+        rows = (
+            (await backend.read(ListServiceHealth(source), ReadOptions())).value if source and is_local(source) else ()
         )
-        method, path, port = params.get("method") or "GET", params.get("path") or "/", params.get("port") or ""
-        if port.isdecimal() and not (len(port) <= 5 and 0 < int(port) <= 65535):
-            raise InvalidRequest("the query parameter port must be a port's name, or a number from 1 to 65535")
-        _require_own_service(request, "" if url else _catalog_name(destination))
-        requested = ExplainedRequest(
-            source, destination, method, path, headers, port, params.get("sni") or "", url, client
-        )
-        explainer = partial(explain, backend, gather=self._gather)
-        name, origin = split_label(source)
-        if url:
-            state = await self._gateways.read(backend, ReadOptions(), proposed)
-            explainer = partial(explain_url, backend, state, gather=self._gather)
-        elif origin.datacenter == self._datacenter:
-            requested = replace(requested, caller=name)
-        elif origin:
-            explainer = partial(explain_inbound, backend)
-        elif not is_local(source):
-            raise InvalidRequest(f"{source!r} is not a caller; write web, web@dc2 or web@peer=east")
-        default_allow = await is_allowed_by_default(self._default_allow)
-        found = await explainer(requested, proposed, datacenter=self._datacenter, default_allow=default_allow)
-        _require_own_service(request, found.service)
-        if found.gateway_calls:
-            state = await self._gateways.read(backend, ReadOptions(), proposed)
-            at_gateway = partial(explain_url, backend, state, datacenter=self._datacenter, gather=self._gather)
-            found = await with_gateways(found, partial(at_gateway, proposed=proposed, default_allow=default_allow))
+        is_gateway = any(row.service.kind in EDGE_KINDS for row in rows)
+        follows_routes = is_gateway and not _reads_own(request)  # they may be those of other teams
+        found = await self._explanation(request, backend, requested, proposed, follows_routes=follows_routes)
         bypasses = await read_bypasses(self._agents_own, request.rights, found.called)
         # Without any instance, the decision is that of a sidecar that does not exist. A gateway's own is real.
-        is_reached = url or any(target.instances for target in found.destinations) or found.is_decided_by_caller
+        is_reached = found.url or any(target.instances for target in found.destinations) or found.is_decided_by_caller
         absent = next((bypass for bypass in bypasses.values() if bypass.cause == "no-sidecar" and not is_reached), None)
         if absent:
             reason = f"{absent.text}. Calls through the mesh fail, and direct calls are not checked"
@@ -546,6 +529,8 @@ class ResourcesApi(StateFamily):
         skipped: list[PassedRule] = [{"Rule": one.rule, "Why": list(one.why)} for one in found.passed]
         result: RequestExplanation = {
             "Caller": found.caller or source,
+            "IsGateway": is_gateway or bool(found.url),
+            "Url": found.url,
             "Protocol": found.protocol,
             "DetectedProtocols": found.detected,
             "PortName": found.port.name,
@@ -562,6 +547,7 @@ class ResourcesApi(StateFamily):
             "Destinations": found.destinations,
             "Allowed": found.admission.status == 200,
             "Status": found.admission.status,
+            "DeniedByCaller": found.is_unserved,
             "ClosedByCaller": found.is_closed_by_caller,
             "Enforced": absent is None,
             "Bypasses": [bypass.text for bypass in bypasses.values()],
@@ -574,6 +560,46 @@ class ResourcesApi(StateFamily):
             "IneffectiveRules": found.ineffective,
         }
         return json_response(result)
+
+    async def _explanation(
+        self,
+        request: ApiRequest,
+        backend: Backend,
+        requested: ExplainedRequest,
+        proposed: Sequence[ConfigEntry],
+        *,
+        follows_routes: bool,
+    ) -> Explanation:
+        """Explain a request from its caller's kind. With `follows_routes`, a gateway's route supplies a URL."""
+        datacenter, ask_hosts = self._datacenter, self._ask_hosts
+        default_allow = await is_allowed_by_default(self._default_allow)
+
+        async def at_gateway(asked: ExplainedRequest, caller: ServiceRef | None = None) -> Explanation:
+            state = await self._gateways.read(backend, ReadOptions(), proposed)
+            return await explain_url(
+                backend, state, asked, proposed, datacenter=datacenter, default_allow=default_allow,
+                gather=self._gather, caller=caller, ask_hosts=ask_hosts,
+            )  # fmt: skip
+
+        if requested.url:
+            return await at_gateway(requested)
+        if follows_routes:
+            state = await self._gateways.read(backend, ReadOptions(), proposed)
+            if routed := await explain_from_gateway(state, requested, datacenter, at_gateway):
+                return routed
+        explainer = partial(explain, backend, gather=self._gather)
+        name, origin = split_label(requested.caller)
+        if origin.datacenter == datacenter:
+            requested = replace(requested, caller=name)
+        elif origin:
+            explainer = partial(explain_inbound, backend)
+        elif not is_local(requested.caller):
+            raise InvalidRequest(f"{requested.caller!r} is not a caller; write web, web@dc2 or web@peer=east")
+        found = await explainer(
+            requested, proposed, datacenter=datacenter, default_allow=default_allow, ask_hosts=ask_hosts
+        )
+        _require_own_service(request, found.service)
+        return await with_gateways(found, at_gateway) if found.gateway_calls else found
 
     @route(
         "POST /v1/resources/changes",
@@ -781,6 +807,29 @@ class ResourcesApi(StateFamily):
         if entry is None:
             raise NotFound(_not_found_text(name), code=Code.RESOURCE_NOT_FOUND)
         return entry
+
+
+def _explained_request(request: ApiRequest) -> ExplainedRequest:
+    """Parse the query of an explanation, without stray spaces. Raise InvalidRequest."""
+    source, destination, method, path, port, server_name, url, client = (
+        request.params.get(name).strip()
+        for name in ("source", "destination", "method", "path", "port", "sni", "url", "client")
+    )
+    if bool(url) == bool(destination) or not (url or source):
+        raise InvalidRequest("the query parameters source and destination are both required, or else url")
+    if client and not canonical_address(client):
+        raise InvalidRequest("the query parameter client must be an IP address")
+    if port.isdecimal() and not (len(port) <= 5 and 0 < int(port) <= 65535):
+        raise InvalidRequest("the query parameter port must be a port's name, or a number from 1 to 65535")
+    headers = []
+    for line in filter(str.strip, "\n".join(request.params.all("header")).split("\n")):
+        name, _colon, value = (part.strip() for part in line.partition(":"))
+        if len(name.split()) != 1 or "=" in name:
+            raise InvalidRequest(f"{line.strip()!r} is not a header; write it as x-team: blue")
+        headers.append((name, value))
+    return ExplainedRequest(
+        source, destination, method or "GET", path or "/", tuple(headers), port, server_name, url, client
+    )
 
 
 def _is_team(request: ApiRequest, access: Literal["read", "write"]) -> bool:

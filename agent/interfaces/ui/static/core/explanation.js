@@ -7,40 +7,50 @@ import { state } from "./parts.js";
 import { name, visible } from "./text.js";
 
 /** @typedef {import("./page.js").Page} Page */
-/** @typedef {{source: string, destination: string, method?: string, path?: string, header?: string}} Asked */
 
 /** @type {Record<string, import("./parts.js").Tone>} */
 const HOP_TONES = { ok: "well", warning: "warning", failed: "failing", unknown: "unknown" };
 
-/** @param {Page} page @param {Asked} asked @param {any} found the agent's explanation */
-export function explanation(page, { source, destination: asked }, found) {
-  const [destination, from] = [found.Service || asked, clusterOf(found.Caller)];
+/** @param {Page} page @param {any} found the agent's explanation */
+export function explanation(page, found) {
+  const [source, destination, from] = [found.Caller, found.Service, clusterOf(found.Caller)];
   const paths = found.RemotePaths ?? [];
   const rules = found.SaidBy.length ? [". Routing rules: ", found.SaidBy.map((/** @type {string} */ one, /** @type {number} */ at) => [at > 0 && ", ", name(one)])] : ". No routing rules apply";
   return h(
     "ol",
     { class: "steps" },
     from ? h("li", null, name(source), " calls ", name(destination), " from the ", name(from), ", whose routing rules are not known here.", destinations(found.Destinations)) : [
-      h("li", null, isUser(source) ? `${visible(source)} is a user, whose calls follow only a route without conditions.` : found.Listeners.length ? `${visible(source)} calls ${visible(destination)} at ${found.Listeners.join(", ")}.` : [state("warning", `${visible(source)} has no such upstream`), ": its sidecar has no listener for ", name(destination), "."]),
+      h("li", null, entrance(found)),
       h("li", null, "Protocol: ", found.DetectedProtocols?.length ? `auto (detected: ${found.DetectedProtocols.join(", ")})` : found.Protocol, rules, "."),
       found.Passed.map((/** @type {any} */ one) => h("li", { class: "passed" }, "Rule ", name(one.Rule), ` does not match. It requires ${visible(one.Why.join("; or "))}.`)),
-      h("li", null, h("strong", null, found.Rule ? ["Rule ", name(found.Rule), " matches"] : found.Passed.length ? "No rule matches" : "Default route"), `: ${visible([found.Action, ...found.Extras].join("; "))}.`, destinations(found.Destinations)),
+      found.Action && h("li", null, h("strong", null, found.Rule ? ["Rule ", name(found.Rule), " matches"] : found.Passed.length || found.Url ? "No rule matches" : "Default route"), `: ${visible([found.Action, ...found.Extras].join("; "))}.`, destinations(found.Destinations)),
     ],
     failingInstances(found.Destinations, page.answers.traffic?.FailingInstances ?? []),
     (found.IneffectiveRules ?? []).map((/** @type {any} */ result) => h("li", null, state("warning", `No effect ${visible(result.Place)}`), ` (${result.Rules.join(", ")}): ${visible(result.Reason)}.`)),
     paths.map(remotePath),
-    found.Responses.map((/** @type {any} */ one) => h("li", null, `The caller's sidecar responds to ${one.Percent} % with ${one.Status}`, one.Headers.location && `, location ${visible(one.Headers.location)}`, ".")),
+    found.Responses.map((/** @type {any} */ one) => h("li", null, `${found.Url ? "The gateway" : "The caller's sidecar"} responds to ${one.Percent} % with ${one.Status}`, one.Headers.location && `, location ${visible(one.Headers.location)}`, ".")),
     (found.Destinations.length > 0 || found.Responses.length === 0) && h(
       "li",
       null,
       found.Status === 0
         ? state("warning", found.Enforced ? "The decision is not shown" : "Not enforced")
-        : state(found.Allowed ? "well" : "failing", found.Allowed ? "Allowed" : found.Protocol === "tcp" || found.ClosedByCaller ? "Denied (connection closed)" : `Denied (${found.Status})`),
+        : state(found.Allowed ? "well" : "failing", found.Allowed ? "Allowed" : ["tcp", "tls"].includes(found.Protocol) || found.ClosedByCaller ? "Denied (connection closed)" : `Denied (${found.Status})`),
       `: ${visible(found.Reason)}. `,
       found.Enforced && found.Bypasses.map((/** @type {string} */ text) => `But ${visible(text)}. `),
-      !clusterOf(destination) && h("a", { href: page.link(["intentions", destination], { source }) }, "Intentions for ", name(destination)),
+      destination && !clusterOf(destination) && h("a", { href: page.link(["intentions", destination], { source }) }, "Intentions for ", name(destination)),
     ),
+    found.Problems.map((/** @type {string} */ text) => h("li", null, state("warning", "Problem"), `: ${visible(text)}.`)),
   );
+}
+
+/** Render the place at which the request enters a proxy. @param {any} found */
+function entrance({ Caller, Service, Listeners, IsGateway, Url }) {
+  const places = visible(Listeners.join(", "));
+  if (Url) return `The gateway ${visible(Caller)} receives ${visible(Url)} ${places ? `at ${places}` : "once it is running"}.`;
+  if (IsGateway) return [state("warning", `${visible(Caller)} is a gateway`), ", and no route for its clients to ", name(Service), " was found."];
+  if (isUser(Caller)) return `${visible(Caller)} is a user, whose calls follow only a route without conditions.`;
+  if (places) return `${visible(Caller)} calls ${visible(Service)} at ${places}.`;
+  return [state("warning", `${visible(Caller)} has no such upstream`), ": its sidecar has no listener for ", name(Service), "."];
 }
 
 /** Render the instances of these destinations at which calls fail now. @param {any[]} all @param {any[]} failing */

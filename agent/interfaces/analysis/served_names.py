@@ -1,0 +1,57 @@
+"""The denial by a transparent sidecar that has no listener for the called name.
+
+Such a sidecar serves only the names that intentions could allow it to call. It looks at the name alone, and not at the
+services to which a redirect or a route leads.
+"""
+
+from agent.cluster.state.backend import Backend
+from agent.host.sidecars.inputs import MESH_SERVICES
+from agent.interfaces.analysis.admission import Admission
+from agent.interfaces.analysis.arrivals import Intentions
+from agent.interfaces.analysis.caller import Caller
+from agent.interfaces.analysis.located import Located
+from mesh.model.catalog import VirtualIp
+from mesh.model.destinations import is_local
+from mesh.model.query import ReadOptions
+from mesh.names import fold
+from mesh.proxyconfig.directory import MeshServices
+from mesh.proxyconfig.virtual import virtual_services
+from mesh.traffic.effective import Entries
+
+
+async def is_unserved(
+    backend: Backend,
+    caller: Caller,
+    name: str,
+    located: Located,
+    intentions: Intentions,
+    entries: Entries,
+    *,
+    default_allow: bool,
+) -> bool:
+    """Return whether intentions keep the caller's sidecar from serving a name."""
+    declared = {fold(upstream.destination_name) for proxy in caller.proxies for upstream in proxy.upstreams}
+    if not caller.is_transparent or not is_local(name) or fold(name) in declared:
+        return False
+    if (rules := await intentions.of(name)) is None:
+        return False
+    rows = tuple(
+        row for row in (await backend.read(MESH_SERVICES, ReadOptions())).value if fold(row.service) == fold(name)
+    )
+    has_no_address = not rows and bool(located.instances.get(name)) and not caller.is_host_workload
+    if has_no_address or MeshServices(rows).listed:
+        return False
+    rows = rows or (VirtualIp(name, ""),)
+    return not virtual_services(rows, rules, entries, source=caller.service, default_allow=default_allow)
+
+
+def unserved_denial(caller: str, name: str, called: tuple[str, ...], onward: Admission) -> Admission:
+    """Return the denial of an unserved name. `onward` is what the `called` services would decide."""
+    is_redirected = any(fold(service) != fold(name) for service in called)
+    if onward.status == 403 and not is_redirected:
+        return onward
+    reason = f"intentions do not allow {caller} -> {name}, so the caller's own sidecar does not serve that name"
+    if is_redirected:
+        reason += f". A call that leads to {' or '.join(dict.fromkeys(called))} needs an intention for both names"
+    reason += f"; to allow it, run `mesh intention create -replace {caller} {name}`"
+    return Admission(403, f"the caller's sidecar, by the intentions of {name}", reason)
