@@ -30,6 +30,9 @@ class TapFilter(msgspec.Struct, frozen=True):
     `status` is a code such as `503`, a class such as `5xx`, or 0 for no response. `service` is the sidecar's own
     service, `source` is the calling service (inbound), and `target` is the destination. With `headers`, records include
     the headers and the query. Credentials are still hidden in both.
+
+    With `both_ends`, the fields select requests and not sidecars, so that the caller's and the destination's proxy each
+    report one. `service` is then its caller (outbound), its destination (inbound) or either.
     """
 
     service: str = ""
@@ -40,10 +43,15 @@ class TapFilter(msgspec.Struct, frozen=True):
     source: str = ""
     target: str = ""
     headers: bool = False
+    both_ends: bool = False
 
 
 class TapRecord(msgspec.Struct, frozen=True, rename="pascal"):
-    """One finished request. `at_s` is its start in Unix time. In a multi-node tap, `node` is the reporting node."""
+    """One finished request. `at_s` is its start in Unix time. In a multi-node tap, `node` is the reporting node.
+
+    `destination` is the service that the proxy chose, whereas `target` may name one of its subsets or ports.
+    `verdict` is `allowed`, `audited` or `denied` if this proxy authorized the request, and `reason` explains that.
+    """
 
     at_s: float
     service: str
@@ -68,6 +76,10 @@ class TapRecord(msgspec.Struct, frozen=True, rename="pascal"):
     response_headers: tuple[tuple[str, str], ...] = ()
     node: str = ""
     outcome: str = ""  # the agent adds it, with `outcome_of`
+    destination: str = ""
+    details: str = ""  # Envoy's RESPONSE_CODE_DETAILS
+    verdict: str = ""  # the API adds it and the reason
+    reason: str = ""
 
 
 def outcome_of(record: TapRecord) -> Outcome:
@@ -103,10 +115,10 @@ class Tapped(msgspec.Struct, frozen=True):
 
 
 def compile_filter(wanted: TapFilter) -> Callable[[LoggedExchange], bool]:
-    """Return a predicate for the requests of a listener that matches `service` and `direction`. Raises ConfigError."""
+    """Return a predicate for all conditions other than those of `selects_ends`. Raises ConfigError."""
     low, high = _statuses(wanted.status)
     method, prefix = wanted.method.upper().encode(), wanted.path_prefix.encode()
-    source, target = wanted.source, wanted.target
+    source, target = "" if wanted.both_ends else wanted.source, wanted.target
 
     def matches(exchange: LoggedExchange) -> bool:
         return (
@@ -120,14 +132,32 @@ def compile_filter(wanted: TapFilter) -> Callable[[LoggedExchange], bool]:
     return matches
 
 
+def selects_listener(wanted: TapFilter, service: str, direction: Direction) -> bool:
+    """Return whether a filter can match any request at a listener of this service."""
+    if wanted.both_ends:
+        is_own_end = wanted.direction == direction
+        return not is_own_end or wanted.service in ("", service)
+    return wanted.service in ("", service) and wanted.direction in (None, direction)
+
+
+def selects_ends(wanted: TapFilter, source: str, destination: str) -> bool:
+    """Return whether a filter with `both_ends` matches a request between these services. Any other filter does."""
+    ends = (
+        (source,) if wanted.direction == "outbound" else (destination,) if wanted.direction else (source, destination)
+    )
+    return not wanted.both_ends or (wanted.source in ("", source) and wanted.service in ("", *ends))
+
+
 def record_matches(wanted: TapFilter, record: TapRecord) -> bool:
-    """Apply the predicate of `compile_filter` to a finished record."""
+    """Apply all conditions of a filter to a finished record."""
     low, high = _statuses(wanted.status)
     return (
-        low <= record.status <= high
+        selects_listener(wanted, record.service, record.direction)
+        and selects_ends(wanted, record.source if record.direction == "inbound" else record.service, record.destination)
+        and low <= record.status <= high
         and wanted.method.upper() in ("", record.method)
         and record.path.startswith(wanted.path_prefix)
-        and wanted.source in ("", record.source)
+        and (wanted.both_ends or wanted.source in ("", record.source))
         and wanted.target in ("", record.target)
     )
 
@@ -143,7 +173,14 @@ def _statuses(given: str) -> tuple[int, int]:
 
 
 def record_of(
-    exchange: LoggedExchange, ended_at: float, offset_s: float, *, service: str, direction: Direction, headers: bool
+    exchange: LoggedExchange,
+    ended_at: float,
+    offset_s: float,
+    *,
+    service: str,
+    direction: Direction,
+    headers: bool,
+    destination: str = "",
 ) -> TapRecord:
     """Build the record of an exchange. `ended_at` is on its clock, and adding `offset_s` gives Unix time."""
     head = exchange.request
@@ -168,6 +205,8 @@ def record_of(
         attempts=exchange.attempts,
         request_id=_text(exchange.forwarded.header(b"x-request-id") or b""),
         decision=exchange.decision,
+        destination=destination,
+        details=exchange.details,
         grpc_status=_text(status_of_call(exchange.request, response, trailers) or b""),
         request_headers=_visible_headers(head.headers) if headers else (),
         response_headers=_visible_headers(response.headers) if headers and response is not None else (),

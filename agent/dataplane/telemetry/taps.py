@@ -11,7 +11,18 @@ from typing import Protocol
 
 from mesh.errors import LimitExceeded
 from mesh.proxy.access_log.record import LoggedExchange
-from mesh.proxy.tap import Direction, TapFilter, TapRecord, compile_filter, record_matches, record_of
+from mesh.proxy.http_exchange import Exchange
+from mesh.proxy.sidecar_config import TargetConfig
+from mesh.proxy.tap import (
+    Direction,
+    TapFilter,
+    TapRecord,
+    compile_filter,
+    record_matches,
+    record_of,
+    selects_ends,
+    selects_listener,
+)
 
 TAPS_MAX = 8  # per worker, because each adds work to every request in its scope
 QUEUED_MAX = 4096  # records per tap; further ones are dropped and counted
@@ -41,9 +52,20 @@ class _Tap:
         self.dropped = 0
         self.expires_at = 0.0
 
-    def fits(self, service: str, direction: Direction) -> bool:
-        wanted = self.wanted
-        return wanted.service in ("", service) and wanted.direction in (None, direction)
+
+def _destination(exchange: LoggedExchange) -> str:
+    """Return the label of the service to which an outbound listener sent a call, or would have sent it."""
+    call: object = exchange if isinstance(exchange, Exchange) else exchange.caller
+    target: object = exchange.plan.target if isinstance(exchange, Exchange) else getattr(call, "target", None)
+    config: object = getattr(target, "config", None)
+    if not isinstance(config, TargetConfig):
+        return ""
+    imported: str = getattr(call, "imported", "")
+    if not imported and len(config.expected_spiffe_ids) > 1:  # it may have failed over to another service
+        for identity in getattr(exchange.far, "peer_uri_san", "").split(","):
+            if identity in config.expected_spiffe_ids[1:]:
+                return str(identity.rpartition("/")[2])
+    return imported or config.imported or config.service
 
 
 class Taps:
@@ -81,7 +103,7 @@ class Taps:
         """Pass on a request that no listener here served. `record` takes a tap's `headers` and returns its record."""
         for tap in self._taps.values():
             one = record(tap.wanted.headers)
-            if not tap.fits(one.service, one.direction) or not record_matches(tap.wanted, one):
+            if not record_matches(tap.wanted, one):
                 continue
             if len(tap.queue) >= QUEUED_MAX:
                 tap.dropped += 1
@@ -109,7 +131,7 @@ class Taps:
         self._is_attached = bool(self._taps)
         for service in self._services():
             direction: Direction = "inbound" if service.inbound else "outbound"
-            taps = [tap for tap in self._taps.values() if tap.fits(service.service_name, direction)]
+            taps = [tap for tap in self._taps.values() if selects_listener(tap.wanted, service.service_name, direction)]
             service.tap = self._watcher(taps, service.service_name, direction) if taps else None
 
     def _watcher(self, taps: list[_Tap], service: str, direction: Direction) -> Watcher:
@@ -117,13 +139,26 @@ class Taps:
             for tap in taps:
                 if not tap.matches(exchange):
                     continue
+                source, destination = service, service
+                if direction == "inbound":
+                    source = getattr(exchange.caller, "source", "")
+                else:
+                    destination = _destination(exchange)
+                if not selects_ends(tap.wanted, source, destination):
+                    continue
                 if len(tap.queue) >= QUEUED_MAX:
                     tap.dropped += 1
                     continue
                 offset_s = time.time() - ended_at  # the exchange has only just ended
                 tap.queue.append(
                     record_of(
-                        exchange, ended_at, offset_s, service=service, direction=direction, headers=tap.wanted.headers
+                        exchange,
+                        ended_at,
+                        offset_s,
+                        service=service,
+                        direction=direction,
+                        headers=tap.wanted.headers,
+                        destination=destination,
                     )
                 )
 

@@ -315,6 +315,7 @@ class EntryCounter:
             route=common.route_name[:VALUE_BYTES_MAX],
             attempts=common.upstream_request_attempt_count,
             request_id="",
+            destination=service if self._is_inbound else _destination(target, common) if target else "",
             decision=decision or ("allowed" if self._identifies_callers else ""),
         )
         if not http:
@@ -327,6 +328,7 @@ class EntryCounter:
             status=entry.response.response_code.value,
             request_id=entry.request.request_id[:VALUE_BYTES_MAX],
             grpc_status=_grpc_status(entry.response),
+            details=entry.response.response_code_details[:VALUE_BYTES_MAX],
             request_headers=_NO_HEADERS if headers else (),
         )
 

@@ -23,7 +23,7 @@ def exchange():
     return SimpleNamespace(
         request=head, forwarded=head, started_at=1.0, status=200, flags="", bytes_received=0, bytes_sent=0,
         target_name="api", endpoint_host="", route_name="", attempts=1, decision="", caller=None, response_head=None,
-        trailers=(),
+        trailers=(), details="",
     )  # fmt: skip
 
 

@@ -13,7 +13,7 @@ from mesh.filters.rate_limit import RateLimit
 from mesh.http.head import RequestHead, ResponseHead
 from mesh.model.match import NamedMatch, PathMatch, RouteMatch, StringMatch
 from mesh.proxy.description import described_routes
-from mesh.proxy.tap import HEADERS_SHOWN_MAX, VALUE_BYTES_MAX, TapFilter, compile_filter, record_of
+from mesh.proxy.tap import HEADERS_SHOWN_MAX, VALUE_BYTES_MAX, TapFilter, compile_filter, record_matches, record_of
 from mesh.traffic.policy import RetryPolicy, Timeouts
 from mesh.traffic.route import (
     DirectResponse,
@@ -33,7 +33,7 @@ def exchange(**fields):
     values = {
         "request": head, "forwarded": head, "started_at": 10.0, "status": 503, "flags": "UF", "bytes_received": 1,
         "bytes_sent": 2, "target_name": "api", "endpoint_host": "10.0.0.1:80", "route_name": "r", "attempts": 2,
-        "decision": "", "trailers": (), "caller": SimpleNamespace(source="web"),
+        "decision": "", "details": "", "trailers": (), "caller": SimpleNamespace(source="web"),
         "response_head": ResponseHead(503, ((b"Set-Cookie", b"secret"), (b"a", b"b"))),
     }  # fmt: skip
     return SimpleNamespace(**{**values, **fields})
@@ -127,3 +127,25 @@ def test_routes_are_described_in_words():
     )  # fmt: skip
     assert (second.rule, second.action) == ("#2", "redirect 302 https h /x")
     assert third.action == "respond with 418"
+
+
+@pytest.mark.parametrize(
+    ("wanted", "matches"),
+    [
+        ({}, True),
+        ({"service": "web"}, True),
+        ({"service": "api"}, True),
+        ({"service": "db"}, False),
+        ({"service": "web", "direction": "outbound"}, True),
+        ({"service": "web", "direction": "inbound"}, False),
+        ({"service": "api", "direction": "inbound", "source": "web"}, True),
+        ({"service": "api", "direction": "outbound"}, False),
+        ({"source": "api"}, False),
+    ],
+)
+def test_a_filter_for_both_ends_selects_both_records_of_a_request_or_neither(wanted, matches):
+    for service, direction, caller in (("web", "outbound", None), ("api", "inbound", SimpleNamespace(source="web"))):
+        record = record_of(
+            exchange(caller=caller), 11.0, 0.0, service=service, direction=direction, headers=False, destination="api"
+        )
+        assert record_matches(TapFilter(both_ends=True, **wanted), record) == matches

@@ -12,6 +12,7 @@ from typing import NamedTuple
 from agent.cluster.state.chain_check import check_apply
 from agent.common.definitions.resources import read_resources
 from mesh.errors import Refused
+from tests.support.gateways import istio_gateways
 from tests.support.resources.field_table import manifest
 from tests.support.sidecars.manifest_mesh import ManifestMesh
 
@@ -27,6 +28,8 @@ VERSIONS = ("v1", "v2")
 PREFIXES = ("/a", "/a/b", "/b", "/%61", "/pkg.Shop")
 PATHS = ("/", "/a", "/a/", "/a/b", "/ab", "/A/b", "/b/c", "/b/../a", "/%61/b", "//a", "/a%2Fb", "/pkg.Shop/Get")
 METHODS = ("GET", "POST")
+ALIAS = "alias"  # a name that only a resolver has
+SITE = "site.test"
 ORIGIN = "https://example.test"
 PRINCIPALS = ("default/sa/web", "store/sa/front", "default/sa/front", "jobs/sa/runner", "jobs/sa/batch", "store/*")
 
@@ -72,6 +75,7 @@ class RandomConfig:
     def __init__(self, rng: random.Random) -> None:
         self._rng = rng
         self._numbers = itertools.count(10)
+        self._sources = (*CALLERS, "*")
 
     def manifests(self) -> list[Manifest]:
         """Return config entries and resources. `mesh apply` rejects some combinations."""
@@ -87,6 +91,28 @@ class RandomConfig:
         if self._chance(0.15):
             found.append({"Kind": "service-intentions", "Name": "*", "Sources": [{"Name": "*", "Action": "deny"}]})
         self._rng.shuffle(found)
+        return found
+
+    def with_entrances(self) -> list[Manifest]:
+        """Return a configuration that also has `ALIAS` and a gateway's site. Intentions also name the gateway."""
+        self._sources = (*CALLERS, "*", "front", "edge")
+        found = self.manifests()
+        redirect = {"Service": "api", **self._some(0.3, ServiceSubset="v2")}
+        found.append({"Kind": "service-resolver", "Name": ALIAS, "Redirect": redirect})
+        if self._chance(0.7):
+            source = {"Name": self._one("front", "*"), "Action": self._one("allow", "deny")}
+            found.append({"Kind": "service-intentions", "Name": ALIAS, "Sources": [source]})
+        if self._chance(0.4):
+            by_header = {"when": [{"key": "request.headers[x-user]", "values": [self._one("ann", "bob")]}]}
+            spec = {"action": "DENY", "rules": [by_header], "selector": {"matchLabels": {"app": "api"}}}
+            found.append(self._resource("AuthorizationPolicy", spec, HOMES["api"]))
+        rules = self._several(lambda: self._istio_rule(self._one(*CALLED)), 2)
+        rules += [istio_gateways.to(_host(self._one(*CALLED)))] * self._chance(0.8)
+        found += istio_gateways.gateway(), istio_gateways.routes("site", [SITE], *rules)
+        if self._chance(0.4):
+            selector = {"matchLabels": istio_gateways.SELECTOR}
+            spec = {"action": self._one("ALLOW", "DENY"), "rules": [self._policy_rule()], "selector": selector}
+            found.append(self._resource("AuthorizationPolicy", spec, "default"))
         return found
 
     def _chance(self, probability: float) -> bool:
@@ -250,7 +276,7 @@ class RandomConfig:
     def _security(self, service: str, *, is_http: bool) -> Iterator[Manifest]:
         for destination in (service, *(("backup",) if service == CALLED[0] else ())):
             if self._chance(0.35 if is_http else 0.8):
-                names = self._rng.sample((*CALLERS, "*"), 2)
+                names = dict.fromkeys(self._rng.sample(self._sources, 2))
                 sources = [{"Name": name, **self._intention(is_http=is_http)} for name in names]
                 yield {"Kind": "service-intentions", "Name": destination, "Sources": sources}
         labels = self._one({"app": service}, {"app": service, "version": self._one(*VERSIONS)})
@@ -299,10 +325,10 @@ def _filter(kind: str, **settings: object) -> dict[str, object]:
     return {"type": kind, field: settings}
 
 
-async def accepted_config(mesh: ManifestMesh, rng: random.Random):
+async def accepted_config(mesh: ManifestMesh, rng: random.Random, generate=RandomConfig.manifests):
     """Return the manifests and entries of a random configuration that `mesh apply` accepts."""
     for _ in range(50):
-        manifests = RandomConfig(rng).manifests()
+        manifests = generate(RandomConfig(rng))
         reading = read_resources({"": "\n---\n".join(map(json.dumps, manifests)).encode()})
         assert not reading.faults
         entries = [one.entry for one in reading.accepted]

@@ -11,7 +11,14 @@ from agent.host.sidecars.external_proxies import ExternalProxies, ExternalStatus
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.local import endpoint_json
 from agent.interfaces.api.local.workers import ProxyWorker
-from agent.interfaces.api.observability.tap import NDJSON_TYPE, QUERY, PollResult, stream_requests, tap_filter
+from agent.interfaces.api.observability.tap import (
+    NDJSON_TYPE,
+    PARAMETERS,
+    QUERY,
+    PollResult,
+    stream_requests,
+    tap_filter,
+)
 from agent.system.runtime import Runtime
 from mesh.causes import as_caused
 from mesh.errors import Unreachable
@@ -162,6 +169,7 @@ class AgentProxyApi(Endpoints):
         "Stream the requests of this agent's sidecars as they complete",
         by_agent("agent", "write", AGENT),  # exposes other callers' requests
         query=QUERY,
+        parameters=PARAMETERS,
         answer=Never,
         others=(
             NOT_FOUND,

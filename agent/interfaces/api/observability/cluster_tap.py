@@ -12,7 +12,14 @@ from agent.common.http.permission import ALL, by_servers
 from agent.common.http.request import ResponseSpec
 from agent.common.rpc.calls import EdgesGatherCall, EdgesGathered
 from agent.interfaces.api.common.endpoints import Endpoints, route
-from agent.interfaces.api.observability.tap import NDJSON_TYPE, QUERY, PollResult, stream_requests, tap_filter
+from agent.interfaces.api.observability.tap import (
+    NDJSON_TYPE,
+    PARAMETERS,
+    QUERY,
+    PollResult,
+    stream_requests,
+    tap_filter,
+)
 from agent.system.runtime import Runtime
 from mesh.errors import Refused
 from mesh.proxy.tap import TapFilter, TapRecord, TapRequest
@@ -35,6 +42,7 @@ class ClusterTapApi(Endpoints):
         "Stream the requests of all sidecars in the cluster as they complete",
         by_servers("agent", "write", ALL),  # exposes other callers' requests
         query=QUERY,
+        parameters=PARAMETERS,
         answer=Never,
         others=(ResponseSpec(200, TapRecord, "One JSON line per request", NDJSON_TYPE),),
     )

@@ -7,6 +7,8 @@ import msgspec
 import trio
 
 from agent.common.http.messages import ApiRequest, Send
+from agent.interfaces.analysis.decision_text import with_verdict
+from agent.interfaces.api.query_descriptions import FLAG
 from mesh.errors import ConfigError, InvalidRequest, LimitExceeded, MeshError, Unreachable
 from mesh.proxy.tap import TapFilter, TapRecord, compile_filter
 
@@ -14,7 +16,8 @@ INTERVAL_S = 0.2  # how often to poll for new requests
 SILENCE_S = 15.0  # send an empty line after this idle time, as a keepalive
 END_TIMEOUT_S = 1.0
 NDJSON_TYPE = "application/x-ndjson"
-QUERY = ("service", "direction", "method", "path-prefix", "status", "source", "target", "headers", "max")
+QUERY = ("service", "direction", "method", "path-prefix", "status", "source", "target", "headers", "both-ends", "max")
+PARAMETERS = {"both-ends": (FLAG, "Select requests, not sidecars: the proxies at both ends report each request")}
 
 
 class PollResult(NamedTuple):
@@ -32,14 +35,15 @@ def tap_filter(request: ApiRequest) -> TapFilter:
     if direction not in ("", "inbound", "outbound"):
         raise InvalidRequest(f"Invalid direction {direction!r}: use inbound or outbound")
     wanted = TapFilter(
-        service=params.get("service"),
+        service=params.get("service").strip(),
         direction="inbound" if direction == "inbound" else "outbound" if direction else None,
-        method=params.get("method"),
-        path_prefix=params.get("path-prefix"),
-        status=params.get("status"),
-        source=params.get("source"),
-        target=params.get("target"),
+        method=params.get("method").strip(),
+        path_prefix=params.get("path-prefix").strip(),
+        status=params.get("status").strip(),
+        source=params.get("source").strip(),
+        target=params.get("target").strip(),
         headers=params.flag("headers"),
+        both_ends=params.flag("both-ends"),
     )
     try:
         compile_filter(wanted)
@@ -81,7 +85,7 @@ async def stream_requests(
                 return
             records = taken.records[: count_max - count] if count_max else taken.records
             count += len(records)
-            lines.extend(map(_line, records))
+            lines.extend(_line(with_verdict(record)) for record in records)
             if taken.dropped > dropped:
                 lines.append(_line({"Dropped": taken.dropped - dropped}))
             dropped = taken.dropped

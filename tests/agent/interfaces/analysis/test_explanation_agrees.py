@@ -1,4 +1,4 @@
-"""`mesh explain` predicts what real sidecars do, for random configurations and requests.
+"""`mesh explain` predicts what real proxies do, and their tap records explain it, for random rules and requests.
 
 EXPLAIN_SEEDS=FIRST:END runs other seeds, such as `0:500`.
 """
@@ -22,10 +22,20 @@ from agent.interfaces.analysis.explanation import (
     Instance,
     explain,
 )
+from mesh.model.command import EntriesApply
+from mesh.proxy.tap import TapRecord
 from tests.agent.dataplane.detecting_scene import AUTO, HTTP_POLICIES
+from tests.agent.interfaces.analysis.entrances import ENTRANCES, Entrances, Way, entrances
 from tests.support.sidecars.both_settings import in_both_settings
 from tests.support.sidecars.manifest_mesh import CLOSE, ManifestMesh, Response, manifest_mesh
-from tests.support.sidecars.random_configs import Request, accepted_config, add_services, random_request
+from tests.support.sidecars.random_configs import (
+    SITE,
+    RandomConfig,
+    Request,
+    accepted_config,
+    add_services,
+    random_request,
+)
 
 pytestmark = pytest.mark.slow
 
@@ -36,12 +46,18 @@ PREVIEWS = 2  # of those, also explained with the configuration only proposed
 ATTEMPTS_MAX = 200  # to see every predicted outcome of a request
 # Sidecars add these to all requests, so explanations leave them out.
 ADDED = re.compile(r"host|content-length|x-request-id|traceparent|x-forwarded-.*|x-envoy-(?!original-).*")
+PERMISSION = re.compile(r"permission \d+")
 COVERED = (
     "forwarded", "split", "subset", "other service", "failover", "path rewrite", "host rewrite", "header edit",
     "redirect", "direct response", "abort", "preflight", "no route", "no instances", "skipped rule", "tcp",
     "denied by intention", "denied by policy", "denied at some instances", "audit", "closed", "service-router",
     "service-splitter", "service-resolver", "VirtualService", "DestinationRule", "HTTPRoute", "GRPCRoute", "Canary",
     "named port",
+)  # fmt: skip
+REPEATS = 3  # of a request whose explanation has several outcomes
+AT_ENTRANCES = (
+    *ENTRANCES, "subset", "redirect", "denied by header", "alias denied by the caller", "denied at a gateway",
+    "denied behind a gateway", "allowed behind a gateway",
 )  # fmt: skip
 RELAYED = {"tcp", "closed"}  # rare under the protocol `auto`, because all requests are HTTP
 
@@ -222,3 +238,93 @@ async def test_explain_predicts_the_paths_of_the_protocol_auto(autojump_clock, p
             (outcome,) = predicted(await explained(mesh, request), request)
             assert outcome == observed(await mesh.request(path))
             assert (outcome.path == path) == (not policies)
+
+
+def predicted_results(found: dict) -> set[tuple[int, str]]:
+    """Return the statuses that an explanation from the API permits, each with the instance that sends it."""
+    is_relayed = found["Protocol"] == "tcp" and not found["IsGateway"]
+    if found["DeniedByCaller"]:
+        return {(CLOSE if found["ClosedByCaller"] else found["Status"], "")}
+    results = {(one["Status"], "") for one in found["Responses"]}
+    for destination in found["Destinations"]:
+        is_http = destination["Request"] is not None
+        results |= set() if destination["Instances"] else {(503 if is_http else CLOSE, "")}
+        for one in destination["Instances"]:
+            if one["Status"] == 200:
+                results.add((200, one["Instance"].partition("/")[2].removesuffix("-sidecar-proxy")))
+            else:
+                results.add((one["Status"] if is_http or one["Protocol"] != "tcp" else CLOSE, ""))
+    return results or {(CLOSE if is_relayed else found["Status"], "")}
+
+
+def check_records(records: list[TapRecord], status: int, instance: str, found: dict) -> None:
+    """Check the explanation of a real request against its result, and its rule against the prediction."""
+    denials = [one for one in records if one.verdict == "denied"]
+    if status == 403 or instance:
+        assert bool(denials) == (status == 403)
+    assert not denials or status in (403, 503, CLOSE)  # a TCP listener can only close the connection
+    assert all(one.reason for one in records if one.verdict)
+    inbound = [one for one in records if one.direction == "inbound"]
+    outbound = [one for one in records if one.direction == "outbound"]
+    assert outbound or status == CLOSE
+    if instance:
+        assert {one.destination for one in records} == {instance.partition("-")[0]}
+        assert inbound[-1].verdict in ("allowed", "audited")
+    for one in (one for one in outbound if one.method):
+        assert one.status == status
+        assert one.route == found["Rule"] or one.verdict == "denied"
+    if denials and len(predicted_results(found)) == 1 and len(found["Destinations"]) == 1:
+        assert PERMISSION.findall(denials[-1].reason) == PERMISSION.findall(found["Reason"])
+
+
+async def check_entrance(mesh: Entrances, entrance: str, way: Way, request: Request, reached: Counter[str]) -> None:
+    headers = request.headers | ({"host": SITE} if way.host == SITE else {})
+    found = await mesh.explain(way, request.method, headers)
+    if entrance == "gateway" and not found["Url"]:  # no route has that backend
+        assert found["IsGateway"]
+        return
+    path = found["Url"].removeprefix(f"http://{way.host}") if found["Url"] else request.path
+    expected = predicted_results(found)
+    for _ in range(REPEATS if len(expected) > 1 else 1):
+        status, instance, records = await mesh.send(way, request.method, path, headers)
+        try:
+            assert (status, instance) in expected
+            assert not (found["Allowed"] and status == 403)
+            assert found["Allowed"] or not instance or "other instances allow it" in found["Reason"]
+            check_records(records, status, instance, found)
+        except AssertionError as error:
+            error.add_note("\n".join(map(str, (entrance, way, request.method, headers, status, found, *records))))
+            raise
+        denied_at = {one.service for one in records if one.verdict == "denied"}
+        cases = {
+            "subset": instance and any(one.target.startswith("v") for one in records),
+            "redirect": status in (301, 302, 308),
+            "denied by header": denied_at
+            and (await mesh.explain(way, request.method, {"host": headers["host"]}))["Allowed"],
+            "alias denied by the caller": entrance == "alias" and denied_at == {"front"},
+            "denied at a gateway": "edge" in denied_at,
+            "denied behind a gateway": found["Url"] and denied_at - {"edge"},
+            "allowed behind a gateway": found["Url"] and instance,
+        }
+        reached.update(("requests", entrance, *(name for name, is_reached in cases.items() if is_reached)))
+
+
+@pytest.mark.extended
+async def test_explanations_agree_with_the_callers_status_at_every_entrance(autojump_clock):
+    reached: Counter[str] = Counter()
+    for seed in SEEDS:
+        rng = random.Random(seed)
+        async with entrances() as mesh:
+            manifests, entries = await accepted_config(mesh.host, rng, RandomConfig.with_entrances)
+            await mesh.host.backend.apply(EntriesApply(written=tuple(entries)))
+            await mesh.host.update_workers()
+            for entrance in ENTRANCES * 2:
+                request = random_request(rng)
+                try:
+                    await check_entrance(mesh, entrance, await mesh.way(entrance, request, rng), request, reached)
+                except AssertionError as error:
+                    error.add_note("\n".join((f"EXPLAIN_SEEDS={seed}:{seed + 1}", *map(json.dumps, manifests))))
+                    raise
+    print(dict(reached))
+    if len(SEEDS) >= 100 or "EXPLAIN_SEEDS" not in os.environ:
+        assert [name for name in AT_ENTRANCES if not reached[name]] == []

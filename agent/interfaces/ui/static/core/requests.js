@@ -6,8 +6,8 @@ import { redraw } from "./redraw.js";
 import { pause, seen, whenLeft } from "./tab.js";
 
 /**
- * @typedef {Record<string, any> & {id: number, by: string[]}} Seen a tap record from the API; `by`: the services whose
- *   sidecars reported the request
+ * @typedef {Record<string, any> & {id: number, records: Record<string, Record<string, any>>}} Seen a request, with the fields
+ *   of its caller's tap record if there is one; `records`: those of its proxies, by direction
  */
 
 const KEPT_MAX = 500;
@@ -49,7 +49,8 @@ export class Look {
       over.addEventListener("abort", () => asking.abort(), { signal: asking.signal });
       whenLeft(() => asking.abort(), asking.signal);
       try {
-        for await (const line of lines("/v1/mesh/tap", { query: this.filter, signal: asking.signal })) this.#take(JSON.parse(line));
+        const options = { query: { ...this.filter, "both-ends": true }, signal: asking.signal };
+        for await (const line of lines("/v1/mesh/tap", options, () => this.#opened())) this.#take(JSON.parse(line));
       } catch (error) {
         if (error instanceof Failure) this.problem = error.message;
         else if (/** @type {Error} */ (error).name !== "AbortError") throw error;
@@ -60,35 +61,43 @@ export class Look {
     }
   }
 
+  /** Drop the notices of the former stream. A new one reports its own missing agents. */
+  #opened() {
+    this.problem = "";
+    this.missing = [];
+    redraw();
+  }
+
   /** @param {any} line */
   #take(line) {
     if (line.Error) this.problem = line.Error;
     else if (line.Missing) this.missing = line.Missing;
     else if (line.Dropped) this.dropped += line.Dropped;
-    else if (!this.isPaused) {
-      this.problem = "";
-      this.#add({ ...line, id: (ids += 1), by: [line.Direction] });
-    }
+    else if (!this.isPaused) this.#add(line);
     redraw();
   }
 
-  /** Add a record. The caller's and the destination's records of the same request are merged. @param {Seen} one */
-  #add(one) {
-    const other = this.requests.findIndex((known, at) => at < PAIRED_WITHIN && isSame(known, one));
-    if (other < 0) {
-      this.requests.unshift(one);
-      if (this.requests.length > KEPT_MAX) this.requests.pop();
-      return;
-    }
-    const known = this.requests[other];
-    const [caller, called] = one.Direction === "outbound" ? [one, known] : [known, one];
-    this.requests[other] = { ...caller, Decision: called.Decision, id: known.id, by: ["outbound", "inbound"] };
+  /** Add a record. The caller's and the destination's records of the same request are merged. @param {Record<string, any>} record */
+  #add(record) {
+    const partners = this.requests.slice(0, PAIRED_WITHIN).filter((known) => isOtherEnd(known, record));
+    const known = partners.find((one) => one.Path === record.Path) ?? partners[0];
+    /** @type {Seen["records"]} */
+    const records = { ...known?.records, [record.Direction]: record };
+    const one = { ...(records.outbound ?? record), id: known?.id ?? (ids += 1), records };
+    if (known) this.requests[this.requests.indexOf(known)] = one;
+    else this.requests.unshift(one);
+    if (this.requests.length > KEPT_MAX) this.requests.pop();
   }
 }
 
-/** @param {Seen} one @param {Seen} other */
-function isSame(one, other) {
-  if (!one.RequestId || one.RequestId !== other.RequestId || one.by.length > 1 || one.Direction === other.Direction) return false;
-  const [caller, called] = one.Direction === "outbound" ? [one, other] : [other, one];
-  return caller.Service === called.Source;
+/**
+ * Return true if a record is of the same call as a known one. Applications pass a request ID on to all their own calls, and
+ * every attempt of a call has it too.
+ * @param {Seen} known @param {Record<string, any>} record
+ */
+function isOtherEnd(known, record) {
+  if (!record.RequestId || record.RequestId !== known.RequestId || record.Direction in known.records) return false;
+  const [caller, called] = record.Direction === "outbound" ? [record, known] : [known, record];
+  const isSamePair = caller.Service === called.Source && [called.Service, ""].includes(caller.Destination);
+  return isSamePair && caller.Method === called.Method && [caller.Status, 0].includes(called.Status);
 }

@@ -1,9 +1,8 @@
 // @ts-check
 /** The live requests screen: requests that pass through the sidecars, each with its routing and authorization. */
 
-import { Failure } from "../core/api.js";
+import { decisions } from "../core/decisions.js";
 import { h } from "../core/dom.js";
-import { explanation } from "../core/explanation.js";
 import { bytes, counted, latency, whole } from "../core/format.js";
 import { facts, state, time } from "../core/parts.js";
 import { Look } from "../core/requests.js";
@@ -14,7 +13,7 @@ import { name, visible } from "../core/text.js";
 
 /** The label and the hint of each filter field. @type {Record<string, [string, string]>} */
 const FILTERS = {
-  service: ["Service", "Service whose sidecar reports the request"],
+  service: ["Service", "Service that sends or receives the request"],
   source: ["Source", "Source service"],
   method: ["Method", "Method"],
   "path-prefix": ["Path", "Path prefix"],
@@ -61,7 +60,7 @@ function looking(page) {
   const filter = {
     ...page.own,
     ...Object.fromEntries(Object.keys(FILTERS).map((key) => [key, page.query.get(key)?.trim() || undefined])),
-    direction: page.query.get("direction") || (page.query.get("source") ? "inbound" : undefined),
+    direction: page.query.get("direction") || undefined,
     headers: page.query.has("headers") || undefined,
   };
   const key = JSON.stringify(filter);
@@ -92,7 +91,7 @@ function filters(page, look) {
       autocomplete: "off",
       oninput: (/** @type {any} */ event) => page.change({ typed: { ...page.state.typed, [key]: event.target.value } }),
     })),
-    h("select", { "aria-label": "Direction", value: page.query.get("direction") ?? "", onchange: (/** @type {any} */ event) => page.set({ direction: event.target.value }) },
+    h("select", { "aria-label": "Direction", title: "Direction, as seen from the service", disabled: !page.query.get("service")?.trim(), value: page.query.get("direction") ?? "", onchange: (/** @type {any} */ event) => page.set({ direction: event.target.value }) },
       h("option", { value: "" }, "Inbound and outbound"),
       h("option", { value: "outbound" }, "Outbound"),
       h("option", { value: "inbound" }, "Inbound"),
@@ -140,7 +139,7 @@ function hold(page, values) {
 
 /** Return the source and destination of a request. @param {Seen} one */
 function ends(one) {
-  return one.Direction === "inbound" ? [one.Source, one.Service] : [one.Service, one.Target];
+  return one.Direction === "inbound" ? [one.Source, one.Service] : [one.Service, one.Destination || one.Target || one.Authority];
 }
 
 /** @param {Page} page @param {Seen} one */
@@ -152,7 +151,7 @@ function row(page, one) {
     { key: String(one.id) },
     h("td", null, time(new Date((one.AtS + one.DurationS) * 1000))),
     h("td", null, name(source || "(no identity)"), " → ", name(destination || "–")),
-    h("td", null, h("button", { type: "button", class: "plain", "aria-expanded": String(isOpen), onclick: () => open(page, isOpen ? null : one) }, name(`${one.Method} ${one.Path}`.trim() || "connection"))),
+    h("td", null, h("button", { type: "button", class: "plain", "aria-expanded": String(isOpen), onclick: () => hold(page, { open: isOpen ? null : one.id }) }, name(`${one.Method} ${one.Path}`.trim() || "connection"))),
     h("td", null, answer(one)),
     h("td", { class: "number minor" }, latency(one.DurationS * 1000)),
   );
@@ -162,42 +161,29 @@ function row(page, one) {
 function answer(one) {
   const called = one.GrpcStatus ? ` gRPC ${visible(one.GrpcStatus)}` : "";
   const isFailed = ["failure", "cancelled"].includes(one.Outcome);
-  const isRefused = /^denied/.test(one.Decision);
+  const isRefused = Object.values(one.records).some((record) => record.Verdict === "denied");
   const tone = isFailed || isRefused ? "failing" : one.Outcome === "client_error" || one.Status >= 400 ? "warning" : "well";
-  return state(tone, one.Status ? `${one.Status}${called}${isRefused ? " denied" : ""}` : one.Method ? "no response" : isFailed ? "failed" : "closed");
+  return state(tone, one.Status ? `${one.Status}${called}${isRefused ? " denied" : ""}` : isRefused ? "denied" : one.Method ? "no response" : isFailed ? "failed" : "closed");
 }
 
-/** Show a request's details and fetch its explanation. @param {Page} page @param {Seen | null} one */
-async function open(page, one) {
-  hold(page, { open: one?.id ?? null, found: null, failure: null });
-  if (!one) return;
-  const asked = askedOf(one);
-  if (!asked.source || !asked.destination) return;
-  try {
-    const { data } = await page.ask("POST", "/v1/resources/explanation", { query: asked });
-    if (page.state.open === one.id) page.change({ found: data });
-  } catch (error) {
-    if (!(error instanceof Failure)) throw error;
-    if (page.state.open === one.id) page.change({ failure: error.message });
-  }
-}
-
-/** @param {Seen} one */
-function askedOf(one) {
+/** Return the address at which the current rules explain a request like this one. @param {Page} page @param {Seen} one */
+function explainAddress(page, one) {
   const [source, destination] = ends(one);
-  return { source, destination, method: one.Method || "GET", path: one.Path || "/" };
+  const shown = one.RequestHeaders.filter((/** @type {string[]} */ [, value]) => !value.startsWith("("));
+  const header = [one.Authority && ["host", one.Authority], ...shown].filter(Boolean).map((pair) => pair.join(": ")).join("\n");
+  return source && one.Destination ? page.link(["explain"], { source, destination, method: one.Method, path: one.Path, header }) : "";
 }
 
 /** @param {Page} page @param {Seen} one */
 function details(page, one) {
-  const asked = askedOf(one);
-  const { found, failure } = page.state;
+  const address = explainAddress(page, one);
   return h("tr", { key: `${one.id} details` }, h(
     "td",
     { colspan: 5, class: "details" },
+    h("h3", null, "What the proxies decided"),
+    decisions(page, one),
     facts([
-      ["Authorization", visible(one.Decision)],
-      ["Reported by", one.by.length > 1 ? "both sidecars" : [`the ${one.Direction === "inbound" ? "destination" : "source"} sidecar on `, name(one.Node)]],
+      ["Reported by", Object.keys(one.records).length > 1 ? "both sidecars" : [`the ${one.Direction === "inbound" ? "destination" : "source"} sidecar on `, name(one.Node)]],
       ["Instance", visible(one.Endpoint)],
       ["Response flags", one.Flags && one.Flags.split(",").map((/** @type {string} */ flag) => FLAGS[flag] ?? flag).join("; ")],
       ["Attempts", one.Attempts > 1 ? whole(one.Attempts) : null],
@@ -210,7 +196,6 @@ function details(page, one) {
     ]),
     [["Request headers", one.RequestHeaders], ["Response headers", one.ResponseHeaders]].map(([title, headers]) =>
       headers.length > 0 && [h("h3", null, title), h("pre", null, headers.map((/** @type {string[]} */ [header, value]) => `${visible(header)}: ${visible(value)}\n`))]),
-    h("h3", null, "How the current configuration handles this request"),
-    found ? explanation(page, asked, found) : h("p", { class: "none" }, failure ? visible(failure) : asked.source && asked.destination ? "Loading…" : "This request cannot be explained because its source or destination is unknown."),
+    address && h("p", null, h("a", { href: address }, "Explain a similar request with the current rules")),
   ));
 }
