@@ -139,8 +139,8 @@ def test_requests_appear_as_they_end_with_the_deciding_rule(browser, agent, othe
     with browser.visit(agent.url) as visit:
         visit.open("requests?service=web&direction=outbound")
         visit.page.get_by_role("button", name="GET /").first.click()
-        visit.wait_text("How the current configuration handles this request")
-        visit.wait_text("Allowed: ")
+        visit.wait_text("What the proxies decided")
+        visit.wait_text("The proxy of web")
 
 
 def test_a_concurrent_change_is_never_overwritten_silently(browser, agent, others):

@@ -381,6 +381,7 @@ class Api:
                 cut_calls=cut_calls,
                 gateways=gateways,
                 older_agents=partial(self._older_agents, datacenter),
+                ask_hosts=backend.ask,
             ).routes(),
             *CanariesApi(backend, datacenter, runtime).routes(),
             *OwnersApi(backend, datacenter, runtime).routes(),
