@@ -155,6 +155,15 @@ def _external_routes(cluster: StoredCluster, egress: Egress) -> Iterator[Change]
     chain_of = partial(cluster.chain, namespace=egress.workload.namespace)
     for routed in routed_hosts(egress, egress.dialable(cluster.config.resources), chain_of, cluster.config):
         was_redirected = routed.is_encrypted and not routed.negotiates_tls
+        if routed.reserves_port:
+            host, port = routed.host.name, routed.host.outside.port
+            yield Change(
+                kind="unknown",
+                subject=f"{egress.caller} => other hosts at port {port}",
+                text=f"plaintext connections that name no host are closed, because they may be for {host}, which needs "
+                "TLS origination; such calls are not recorded",
+                fix=f"if it makes any, give those hosts a ServiceEntry, or give {host} `addresses`",
+            )
         if routed.is_for_exports or routed.has_only_defaults or was_redirected or routed.host.is_in(VIRTUAL_NETWORK):
             continue
         effect = "; its TLS origination makes the calls fail" if routed.negotiates_tls else ""

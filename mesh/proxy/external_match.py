@@ -13,6 +13,7 @@ from mesh.traffic.external_hosts import canonical_host, wildcards_over
 ResolvesTo = Callable[[str, str], bool]  # whether a host name has an IP address
 
 HTTP2_CLIENT: Final = "(HTTP/2)"  # in place of a name: such a client may wait for the server before it names a host
+ANY_HTTP2_HOST: Final = "*"  # of the listener that tells the hosts at a shared port apart by their HTTP/2 requests
 
 _METHOD: Final = re.compile(rb"[A-Z-]{1,32}(?: |\Z)")
 _REQUEST_LINE: Final = re.compile(rb"[A-Z-]+ (?:(?i:https?)://([^/?# ]*))?[^ ]* HTTP/([12])\.[0-9]\r?")
@@ -77,7 +78,8 @@ class PortHosts[ItemT]:
                 self._named.setdefault(name, []).append(number)
         self._networks.sort(key=lambda one: -one[0].prefixlen)
         self._encrypted = [number for number, (match, _item) in enumerate(self._hosts) if match.originates_tls]
-        self._reserving = [match.host for match, _item in self._hosts if match.reserves_port and not match.shares_port]
+        self._reserving = [match.host for match, _item in self._hosts if match.reserves_port]
+        self._guards_shared_port = any(match.reserves_port and match.shares_port for match, _item in self._hosts)
         # Some host is known only by its name, so any address may be that host's.
         self.lacks_addresses = any(not match.addresses and "*" not in match.host for match, _item in self._hosts)
 
@@ -96,7 +98,8 @@ class PortHosts[ItemT]:
         """Return whether the choice depends on the client's first bytes."""
         if at_address:
             return self._hosts[at_address[0]][0].by_name
-        return any(self._hosts[number][0].anywhere for numbers in self._named.values() for number in numbers)
+        named = [self._hosts[number][0] for numbers in self._named.values() for number in numbers]
+        return self._guards_shared_port or any(match.anywhere for match in named)
 
     def is_granted(self, name: str) -> bool:
         """Return whether an intention allows the host with exactly this name, at whichever address it is dialed."""
@@ -119,9 +122,9 @@ class PortHosts[ItemT]:
             if self._hosts[number][0].owns_addresses or may_name(name, self._hosts[number][0].host)
         ]
         if not fitting and name == HTTP2_CLIENT:
-            # Relaying might send plaintext. Only a wildcard's listener at a shared port serves other hosts too.
+            # Relaying might send plaintext. At a shared port, only one listener serves other hosts too.
             matches = [(number, self._hosts[number][0]) for number in self._encrypted]
-            fitting = [number for number, match in matches if match.is_encrypted_wildcard or not match.shares_port]
+            fitting = [number for number, match in matches if match.host == ANY_HTTP2_HOST or not match.shares_port]
         return self._hosts[fitting[0]][1] if fitting else None
 
     def reserved_for(self, name: str) -> str:

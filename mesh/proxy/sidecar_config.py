@@ -336,12 +336,7 @@ class ExternalMatch(msgspec.Struct, frozen=True):
     intentions: tuple[SourceRule, ...] = ()
     default_allow: bool = True
     reserves_port: bool = False  # its connections must be encrypted, and only DNS results identify them
-    shares_port: bool = False  # a connection that does not match it is never closed
-
-    @property
-    def is_encrypted_wildcard(self) -> bool:
-        """True if only a request's host shows that it needs TLS origination."""
-        return self.originates_tls and not self.addresses and self.host.startswith("*.")
+    shares_port: bool = False  # other hosts are called at its port without rules, so their TLS and HTTP are relayed
 
 
 class OutboundListener(msgspec.Struct, frozen=True):

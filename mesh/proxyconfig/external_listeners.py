@@ -12,6 +12,7 @@ from mesh.model.intention import WILDCARD
 from mesh.model.match import NamedMatch, RouteMatch, StringMatch
 from mesh.names import bracketed, fold
 from mesh.proxy.access_log.conditions import PASSTHROUGH
+from mesh.proxy.external_match import ANY_HTTP2_HOST
 from mesh.proxy.sidecar_config import NO_LIMIT, NO_LIMITS, DynamicHosts, ExternalMatch, OutboundListener, TargetConfig
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.proxyconfig.off_mesh import DENIED_STATUS, KEEPALIVE_S
@@ -214,31 +215,39 @@ class ExternalListeners:
 
 def sharing_ports(listeners: Sequence[OutboundListener], ruled_ports: Sequence[int]) -> Iterator[OutboundListener]:
     """Yield the listeners of a container or unit, which restrict calls to other hosts only at `ruled_ports`."""
-    wildcards: dict[int, dict[str, OutboundListener]] = {}
-    for listener in listeners:
-        if listener.external and listener.external.is_encrypted_wildcard:
-            wildcards.setdefault(listener.bind_port, {})[listener.external.host] = listener
+    encrypted: dict[int, dict[str, OutboundListener]] = {}  # by port and host
     for listener in listeners:
         port, match = listener.bind_port, listener.external
         if match and port not in ruled_ports:
-            if match.is_encrypted_wildcard and port in wildcards:
-                listener = _routing_by_host(listener, wildcards.pop(port))
-            listener = replace(listener, external=replace(match, shares_port=True))
+            if match.originates_tls and match.anywhere:
+                encrypted.setdefault(port, {}).setdefault(match.host, listener)
+            originates = any(target.tls is not None for target in (listener.target, *listener.targets))
+            match = replace(match, shares_port=True, reserves_port=match.reserves_port and originates)
+            listener = replace(listener, external=match)
         yield listener
+    yield from map(_routing_by_host, encrypted.values())
 
 
-def _routing_by_host(first: OutboundListener, wildcards: Mapping[str, OutboundListener]) -> OutboundListener:
-    """Return the listener for a port's HTTP/2 clients. Only their requests show whether they call a wildcard's host."""
+def _routing_by_host(encrypted: Mapping[str, OutboundListener]) -> OutboundListener:
+    """Return the listener for a port's HTTP/2 clients at unknown addresses. Only their requests show their hosts."""
+    first = next(iter(encrypted.values()))
     dialed = DynamicHosts("*", first.bind_port, follows_dialed=True, owns_addresses=True)
     direct = TargetConfig(PASSTHROUGH, (), limits=NO_LIMITS, plain=True, http2="always", dynamic=dialed)
     targets = {PASSTHROUGH: direct}
-    hosts = [VirtualHost((forward_all(PASSTHROUGH),), "other"), *first.routes.hosts[1:]]
-    for name, listener in wildcards.items():
+    denied = (host for host in first.routes.hosts if host.rules == (_DENIED,))
+    hosts = [VirtualHost((forward_all(PASSTHROUGH),), "other"), *denied]
+    for name, listener in encrypted.items():
         general, *_denied = listener.routes.hosts or (VirtualHost((forward_all(listener.target.name),)),)
         hosts.append(replace(general, name=name, domains=(name, f"{name}.")))
         targets |= {target.name: target for target in (listener.target, *listener.targets)}
     del targets[first.target.name]
-    return replace(first, routes=replace(first.routes, hosts=tuple(hosts)), targets=tuple(targets.values()))
+    return replace(
+        first,
+        bind_address=ANY_HTTP2_HOST,
+        routes=replace(first.routes, hosts=tuple(hosts)),
+        targets=tuple(targets.values()),
+        external=ExternalMatch(ANY_HTTP2_HOST, originates_tls=True, shares_port=True),
+    )
 
 
 def _encrypts(listener: OutboundListener) -> bool:

@@ -35,6 +35,12 @@ class RoutedHost(msgspec.Struct, frozen=True, kw_only=True):
         return "" if outside.protocol != "tcp" and (outside.has_endpoints or outside.is_resolved) else outside.address
 
     @property
+    def reserves_port(self) -> bool:
+        """True if a plaintext connection to an unknown address is closed, because it may be for this host."""
+        outside = self.host.outside
+        return self.is_encrypted and self.redirects_port and outside.protocol == "tcp" and not outside.address
+
+    @property
     def redirects_port(self) -> bool:
         """True if its rules alone redirect a container or unit. Those for `*` do so only to prevent plaintext."""
         needs_tls = self.is_encrypted and not self.negotiates_tls

@@ -35,6 +35,7 @@ class Caller(msgspec.Struct, frozen=True, kw_only=True):
     match: str = ""
     only_ports: tuple[int, ...] = ()  # of TCP destinations
     routed_ports: RoutedPorts = UNROUTED
+    blocked_networks: tuple[str, ...] = ()  # by the workload's own filter, which a relay must not bypass
     number: int = 0  # unique in its table
 
 
@@ -47,7 +48,8 @@ def egress_chains(
     callers: Sequence[Caller], resolvers: Sequence[str], exempt: Sequence[str] = (), priority: int = -2
 ) -> str:
     """Return the sets and chains. `exempt` are rules that accept more packets."""
-    sets, redirects, guards = "", [], []
+    blocked = [match for caller in callers for match in _blocked_matches(caller)]
+    sets, redirects, guards = "", [f"{match} accept" for match in blocked], [f"{match} drop" for match in blocked]
     for one in (one for one in callers if one.mode != "direct"):
         match = " ".join((*set_rule("tcp dport {}", one.only_ports), one.match))
         if one.port:  # kernel sockets, such as those of NFS, have no user
@@ -98,6 +100,16 @@ def egress_chains(
         + chain("egress", "type nat hook output priority -102", *common, "ip6 daddr fe80::/10 accept", *redirects)
         + chain("egress_guard", f"type filter hook output priority {priority}", *allowed, *guards)
     )
+
+
+def _blocked_matches(caller: Caller) -> Iterator[str]:
+    """Yield matches for the new connections that would be redirected, although the workload may not make them."""
+    if caller.mode != "direct" and not caller.only_ports:
+        matches = [f"{SYN} {caller.match}"]
+    else:
+        ports = sorted({*caller.only_ports, *caller.routed_ports.numbers})
+        matches = set_rule(f"{SYN} tcp dport {{}} {caller.match}", ports)
+    return (f"{to} {match}" for match in matches for to in by_family("daddr {}", caller.blocked_networks))
 
 
 def _encrypted_matches(caller: Caller) -> Iterator[tuple[int, str]]:

@@ -27,6 +27,7 @@ from mesh.nftables import (
 )
 from mesh.redirection import require_between, table_script
 from mesh.source_ip import PROBE_DSCP, REQUEST_TTL, source_ip_chains
+from mesh.workloads.address_filter import blocks_sidecar
 from mesh.workloads.egress_rules import Caller, egress_chains
 from mesh.workloads.guarded_rules import ENTRY, IS_FROM_SIDECAR, GuardedUnit, guard_chains
 from mesh.workloads.unit_address import LOOPBACK, UnitAddress
@@ -98,6 +99,7 @@ class UnitPorts(msgspec.Struct, frozen=True, kw_only=True):
     egress_mode: EgressMode = "direct"
     egress_ports: tuple[int, ...] = ()
     routed_ports: RoutedPorts = UNROUTED
+    blocked_networks: tuple[str, ...] = ()  # see `mesh.workloads.address_filter`
     log_prefix: str = ""  # if set, its refused connections are logged
     logs_queries: bool = False  # and its DNS queries
     address: UnitAddress = UnitAddress(dialed=LOOPBACK, is_reachable=True)
@@ -238,7 +240,8 @@ def _egress_chains(units: Sequence[UnitPorts], resolvers: Sequence[str], *, is_o
         Caller(
             mode=one.egress_mode if is_owned or one.egress_mode != "observe" else "direct",
             routed_ports=one.routed_ports if is_owned else msgspec.structs.replace(one.routed_ports, others=()),
-            port=one.outbound,
+            port=0 if blocks_sidecar(one.blocked_networks) else one.outbound,
+            blocked_networks=one.blocked_networks,
             only_ports=one.egress_ports,
             match=_match(one),
             number=one.number,

@@ -11,6 +11,7 @@ from agent.system.net.nft import run_nft
 from agent.system.netns.network import Network
 from mesh.model.egress import RoutedPorts
 from mesh.redirection import OUTBOUND_PORT, SOCKET_MARK, table_script
+from mesh.workloads.address_filter import filtered_networks
 from mesh.workloads.container_rules import Reachability, container_rules
 from mesh.workloads.egress_rules import Caller, egress_chains
 from mesh.workloads.labels import CONTAINER_TABLE, Labels
@@ -117,6 +118,27 @@ def test_a_unit_without_a_sidecar_is_closed_and_other_processes_are_not(mode):
         own.connect(other.address, 443).close()
         with pytest.raises(ConnectionRefusedError):
             own.connect(other.address, 443, user_id=1000)
+
+
+@pytest.mark.parametrize(
+    "rule",
+    [
+        {"mode": "enforce"},
+        {"mode": "redirect", "only_ports": (80,)},
+        {"mode": "direct", "routed_ports": RoutedPorts(encrypted=(80,))},
+    ],
+)
+def test_the_sidecar_gets_only_the_connections_that_a_units_address_filter_allows(rule):
+    with hosts(2) as (own, other), other.listen("::", 80), own.listen("::", OUTBOUND_PORT) as sidecar:
+        for allowed, denied in ((other.address, other.address_v6), (other.address_v6, other.address)):
+            blocked = filtered_networks(["0.0.0.0/0", "::/0"], ["127.0.0.0/8", "::1/128", allowed])
+            caller = Caller(port=OUTBOUND_PORT, blocked_networks=blocked, **rule)
+            load(own, table_script("test", egress_chains([caller], ())))
+            with own.connect(allowed, 80):
+                sidecar.accept()[0].close()
+            with socket_on(own, denied, socket.SOCK_STREAM) as client, pytest.raises(TimeoutError):
+                client.settimeout(0.2)
+                client.connect((denied, 80))
 
 
 async def test_rejected_destinations_are_reported_and_count_as_no_change_of_the_rules(tmp_path):

@@ -21,6 +21,7 @@ from agent.system.init_system import has_systemd
 from agent.system.progress import run_process
 from agent.system.systemd_bus import SystemdBus, with_systemd
 from mesh.errors import Refused
+from mesh.workloads.address_filter import filtered_networks
 from mesh.workloads.bypasses import capability_names, unit_bypasses
 from mesh.workloads.units import companion_of, is_template
 
@@ -80,6 +81,12 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pa
     listen: str = ""  # the addresses of a socket unit's stream sockets
     accept: str = ""
     ip_address_deny: str = msgspec.field(name="IPAddressDeny", default="")
+    ip_address_allow: str = msgspec.field(name="IPAddressAllow", default="")
+
+    @cached_property
+    def blocked_networks(self) -> tuple[str, ...]:
+        """The networks to which systemd drops its packets."""
+        return filtered_networks(self.ip_address_deny.split(), self.ip_address_allow.split())
 
     @cached_property
     def bypasses(self) -> tuple[str, ...]:
@@ -221,7 +228,7 @@ def _as_string(name: str, value: object) -> str:
             return f"-{profile}" if is_optional else str(profile)
         case "ExecStart", list(commands):
             return " ".join(f"{{ path={command[0]} }}" for command in commands)
-        case "IPAddressDeny", list(ranges):
+        case "IPAddressDeny" | "IPAddressAllow", list(ranges):
             return " ".join(f"{socket.inet_ntop(family, address)}/{bits}" for family, address, bits in ranges)
         case "Listen", list(sockets):
             return " ".join(address for kind, address in sockets if kind == "Stream")

@@ -494,12 +494,13 @@ def server_context(folder):
     return context
 
 
-def test_grpc_gets_tls_under_each_wildcard_and_reaches_other_hosts_unchanged(world):
-    wildcards = "*.a.example", "*.b.example"
-    rules = [tls_rule(host, insecureSkipVerify=True) for host in wildcards]
-    world.serve(*rendered(*rules, *(service_entry(host, "GRPC", 443) for host in wildcards))[2].values())
+def test_grpc_gets_tls_at_any_address_and_reaches_other_hosts_unchanged(world):
+    hosts = "*.a.example", "*.b.example", "c.example"
+    rules = [tls_rule(host, insecureSkipVerify=True) for host in hosts]
+    entries = (service_entry(host, "GRPC", 443, resolution="NONE") for host in hosts)
+    world.serve(*rendered(*rules, *entries)[2].values())
     with listen(OUTSIDE, 443) as server:
-        for host in ("x.a.example", "x.y.b.example", "X.B.example.", "other.example"):
+        for host in ("x.a.example", "x.y.b.example", "X.B.example.", "c.example", "other.example"):
             client = H2Connection()
             client.initiate_connection()
             headers = {":method": "POST", ":scheme": "http", ":path": "/a/b", ":authority": f"{host}:443"}
@@ -510,6 +511,21 @@ def test_grpc_gets_tls_under_each_wildcard_and_reaches_other_hosts_unchanged(wor
                 assert first.startswith(b"PRI * HTTP/2.0")
             else:
                 assert server_name_in(first) == host.lower().rstrip(".")
+
+
+def test_tcp_to_an_unknown_address_leaves_only_with_tls_or_with_the_name_of_another_host(world):
+    world.serve(*rendered(service_entry("db.example", "TCP", 443), tls_rule("db.example"))[2].values())
+    hello = ssl.MemoryBIO()
+    with pytest.raises(ssl.SSLWantReadError):
+        ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT).wrap_bio(ssl.MemoryBIO(), hello, False, "db.example").do_handshake()
+    with listen(OUTSIDE, 443) as server:
+        client = world.dial(OUTSIDE, 443)
+        client.send(b"*2\r\n$4\r\nAUTH\r\n")
+        with contextlib.suppress(ConnectionResetError):
+            assert client.sock.recv(1) == b""
+        for first in (hello.read(), b"GET / HTTP/1.1\r\nhost: other.example\r\n\r\n"):
+            world.dial(OUTSIDE, 443).send(first)
+            assert world.accept(server).read(len(first)) == first
 
 
 def test_a_deny_that_removes_a_listener_resets_its_connections_to_an_envoy(world):

@@ -23,7 +23,7 @@ from agent.system.net.listening import Listener, other_callers
 from mesh.authz.bypasses import open_ports_meta
 from mesh.errors import ConfigError, Refused
 from mesh.model.discovered import Address
-from mesh.model.egress import UNROUTED
+from mesh.workloads.address_filter import blocks_sidecar
 from mesh.model.guarded_ports import PORT_CALLERS_KEY, format_port_callers
 from mesh.model.host_workloads import TEMPLATE_KEY, WorkloadFailure, WorkloadKind, WorkloadSpec, WorkloadStatus
 from mesh.model.ports import PORTS_MAX
@@ -44,11 +44,9 @@ _WITHHELD: Final = (
     "another program or service has its registered port {}, so calls to the unit there are rejected; "
     "give the application another port"
 )
-_STAYS_DIRECT: Final = (
-    "routes, TLS, learning and intentions skip its external calls, because a relay would bypass its IPAddressDeny="
-)
-_FILTER_REPLACED: Final = (
-    "egress rules send its TCP to localhost, so its IPAddressDeny= blocks either all hosts or none"
+_NO_LOCALHOST: Final = (
+    "its IPAddressDeny= keeps it from its sidecar, so calls at ports with a deny or with TLS origination are refused, "
+    "and no route applies; add IPAddressAllow=localhost"
 )
 _CGROUP_MOUNTS: Final = (Path("/sys/fs/cgroup"), Path("/sys/fs/cgroup/unified"))
 _PORT_WARNINGS_MAX: Final = 16  # a unit can have many ports, and its report few warnings
@@ -382,14 +380,10 @@ class Unit:
         """Its privileges, if they matter. Root starts every command, which then chooses its own user."""
         return self.state.bypasses if self.defined_by and self.egress.mode != "direct" else ()
 
-    @property
-    def _stays_direct(self) -> bool:
-        return self.egress.mode != "enforce" and bool(self.state.ip_address_deny)
-
     def _egress_warnings(self) -> Iterable[str]:
         yield from self.egress.warnings(self.bypasses, self.definition.meta, is_container=False)
-        if self.state.ip_address_deny and not self.egress.is_direct:
-            yield _STAYS_DIRECT if self._stays_direct else _FILTER_REPLACED
+        if blocks_sidecar(self.state.blocked_networks) and not self.egress.is_direct:
+            yield _NO_LOCALHOST
 
     def _hosts_warnings(self) -> tuple[str, ...]:
         if self.definition.hosts_mode == "never":
@@ -451,10 +445,11 @@ class Unit:
             unavailable=status.unavailable if status else (),
             delayed=status.delayed if status else (),
             egress_ports=self.egress.ports,
-            routed_ports=UNROUTED if self._stays_direct else self.egress.routed,
+            routed_ports=self.egress.routed,
+            blocked_networks=self.state.blocked_networks,
             log_prefix=self.definition.service if status and logs else "",
             logs_queries=self.lacks_hosts_file and self.definition.hosts_mode != "never",
-            egress_mode="direct" if self._stays_direct else self.egress.mode,
+            egress_mode=self.egress.mode,
             upstreams=tuple(self.definition.upstreams.values()),
             captured=self.captured,
             closes_udp=not self.definition.is_port_registered,

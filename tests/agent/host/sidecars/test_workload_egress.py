@@ -8,7 +8,7 @@ from agent.dataplane.downstream.transparent import _relays_tls
 from mesh.model.config_entry import CLUSTER_DEFAULTS, ConfigEntry
 from mesh.model.egress import RoutedPorts
 from mesh.model.intention import Intention
-from mesh.proxy.external_match import HTTP2_CLIENT, PortHosts, is_among
+from mesh.proxy.external_match import ANY_HTTP2_HOST, is_among
 from mesh.proxyconfig.plain_names import awaited_services
 from tests.agent.host.sidecars.egress_listeners import rendered
 from tests.support.resources.egress_manifests import collector_settings, manifest, service_entry, tls_rule
@@ -112,17 +112,22 @@ MESH_WIDE = manifest("DestinationRule", "all", POOL | {"host": "*"}, "istio-syst
 def test_only_hosts_with_rules_are_redirected(rules, encrypted, others):
     result, transparent, hosts = rendered(BANK, PAY, *rules)
     assert result.config.routed_ports == RoutedPorts(encrypted=encrypted, others=others)
-    assert set(hosts) == {("bank.example", port) for port in (*encrypted, *others)}
+    of_http2 = {(ANY_HTTP2_HOST, port) for port in encrypted}
+    assert set(hosts) == {("bank.example", port) for port in (*encrypted, *others)} | of_http2
     assert (result.config.egress_mode, transparent.mesh_only) == ("direct", False)
 
 
-@pytest.mark.parametrize("protocol", ["TCP", "GRPC"])
-def test_tls_origination_neither_takes_nor_closes_the_connections_to_other_hosts(protocol):
-    entry = service_entry("bank.example", protocol=protocol)
-    (listener,) = rendered(entry, tls_rule("bank.example"))[2].values()
-    hosts = PortHosts([(listener.external, listener)])
-    assert (hosts.choose([], HTTP2_CLIENT), hosts.reserved_for("")) == (None, "")
-    assert hosts.choose([0], HTTP2_CLIENT).target.tls is not None
+@pytest.mark.parametrize(
+    ("rule", "settings", "is_reserved"),
+    [
+        (tls_rule("bank.example"), {}, True),
+        (tls_rule("bank.example"), {"addresses": ["192.0.2.1"]}, False),
+        (manifest("DestinationRule", "bank", POOL), {}, False),
+    ],
+)
+def test_only_tls_for_a_tcp_host_without_addresses_closes_unidentified_connections(rule, settings, is_reserved):
+    (listener,) = rendered(service_entry("bank.example", "TCP", **settings), rule)[2].values()
+    assert listener.external.reserves_port == is_reserved
 
 
 @pytest.mark.parametrize("kind", ["opentelemetry", "envoyOtelAls"])
@@ -147,7 +152,7 @@ def test_tls_for_exports_alone_redirects_no_https_calls(kind, collector, port, p
 def test_an_application_keeps_its_own_tls_unless_an_intention_restricts_the_host(protocol, actions, is_relayed):
     calls = tuple(Intention(source="web", destination="bank.example", action=action) for action in actions)
     rules = service_entry("bank.example", protocol, 443), tls_rule("bank.example")
-    (listener,) = rendered(*rules, calls=calls)[2].values()
+    listener = rendered(*rules, calls=calls)[2]["bank.example", 443]
     assert _relays_tls(SimpleNamespace(listener=listener)) == is_relayed
 
 
