@@ -93,6 +93,7 @@ def host_definitions(
         (
             HostDefinition(
                 namespace=entry.namespace,
+                port=entry.port,
                 export_to=None if entry.export_to is None else frozenset(entry.export_to),
                 wildcard_level=level,
                 is_root=entry.namespace == ROOT_NAMESPACE,

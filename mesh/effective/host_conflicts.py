@@ -1,4 +1,4 @@
-"""Reports on external hosts that several namespaces define, and on rules that one namespace imposes on others.
+"""Reports on external hosts that several namespaces define, and on rules that do not apply to other namespaces.
 
 A problem's `text` names resources of any namespace, so it is for callers who have read them all. Its `notes` are for
 the authors of those resources, and name nothing in another team's namespace.
@@ -18,7 +18,6 @@ from mesh.traffic.effective import ANY_NAMESPACE, ServiceConfig
 from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.host_precedence import defining_namespace
 from mesh.traffic.host_routes import sources_of
-from mesh.traffic.ports import tls_of
 from mesh.traffic.sources import Source
 
 _NAMED_MAX: Final = 4  # resources in one sentence
@@ -30,7 +29,7 @@ _ORDER: Final = (
 class HostProblem(msgspec.Struct, frozen=True, kw_only=True):
     """A problem of one external host. `notes` has a sentence for the author of each resource that may know of it."""
 
-    cause: Literal["defined-twice", "displaced-rule", "kept-tls", "unverified", "ignored-route", "imposed-route"]
+    cause: Literal["defined-twice", "displaced-rule", "kept-tls", "verified", "ignored-route"]
     host: str
     text: str
     sources: tuple[Source, ...]
@@ -127,26 +126,24 @@ def _rule_problems(service: ServiceConfig, caller: str) -> Iterator[HostProblem]
                 notes[source] = f"for {callers}, a DestinationRule in {ROOT_NAMESPACE} overrides this one for {host}"
             if caller != defining_namespace(service.resources.definitions, caller):
                 yield HostProblem(cause="displaced-rule", host=host, text=text, sources=(source, *chosen), notes=notes)
-    for policy in service.policies.values():
-        origin = policy.source
-        is_foreign = origin is not None and origin.namespace not in (caller, *OPERATOR_NAMESPACES)
-        if origin and is_foreign and any(tls.originates and tls.skips_verification for tls in tls_of(policy.value)):
-            effect = f"turns off the verification of the certificate of {host} for"
-            note = f'this resource {effect} callers in other namespaces; set `exportTo: ["."]` to limit it to its own'
-            text = f"{origin} {effect} {callers}"
-            yield HostProblem(cause="unverified", host=host, text=text, sources=(origin,), notes={origin: note})
+    for source in service.unverifying_rules:
+        text = f"{source} does not turn off the verification of the certificate of {host} for {callers}"
+        note = f"`insecureSkipVerify` applies only in this namespace; the others verify the certificate of {host}"
+        yield HostProblem(cause="verified", host=host, text=text, sources=(source,), notes={source: note})
 
 
 def _route_problems(service: ServiceConfig, caller: str) -> Iterator[HostProblem]:
-    """Yield the routes that are ignored for a caller's calls to a host, and those that a team imposes on them."""
+    """Yield the routes that are ignored for a caller's calls to a host."""
+    if (calls := service.host_calls) is None:
+        return
     host, callers = display_name(service.service.name), f"callers in {caller or 'other namespaces'}"
-    for source in (source for routes in service.ignored_routes for source in sources_of(routes)):
-        reason = "because it could send encrypted calls to a port without TLS, or calls to another destination"
-        text = f"{source} is ignored for {host} for {callers}, {reason}"
-        scope = "" if source.namespace in (caller, *OPERATOR_NAMESPACES) else " in other namespaces"
-        note = f"this resource is ignored for {host}{scope}, {reason}"
-        yield HostProblem(cause="ignored-route", host=host, text=text, sources=(source,), notes={source: note})
-    for source in service.imposed_routes:
-        text = f"{source} routes the calls to {host} for {callers}, although the operator defines that host"
-        note = f'this resource also routes the calls of other namespaces to {host}; `exportTo: ["."]` limits it'
-        yield HostProblem(cause="imposed-route", host=host, text=text, sources=(source,), notes={source: note})
+    unsafe, foreign = "because it could send encrypted calls to a port without TLS", calls.foreign_routes()
+    for routes in (*foreign, *calls.unencrypting_routes()):
+        reason = "because another namespace defines that host" if routes in foreign else unsafe
+        if routes in foreign and calls.ways_to_tls(routes):
+            reason += "; it only still leads their plaintext calls to a port with TLS"
+        for source in sources_of(routes):
+            text = f"{source} is ignored for {host} for {callers}, {reason}"
+            scope = "" if source.namespace in (caller, *OPERATOR_NAMESPACES) else " in other namespaces"
+            note = f"this resource is ignored for {host}{scope}, {reason}"
+            yield HostProblem(cause="ignored-route", host=host, text=text, sources=(source,), notes={source: note})

@@ -34,7 +34,7 @@ from mesh.traffic.entries.defaults import ClusterDefaults, ProxyDefaults, Servic
 from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.external_hosts import ANY_HOST, display_name, is_external
 from mesh.traffic.fields import Table
-from mesh.traffic.host_precedence import defining_namespace, keeping_tls
+from mesh.traffic.host_precedence import defining_namespace, keeping_tls, verifying
 from mesh.traffic.host_routes import AnyRoutes, HostCalls, sources_of
 from mesh.traffic.neutral import SERVICE_TRAFFIC, ServiceTraffic, TargetPolicy, service_traffic
 from mesh.traffic.route import DirectResponse, Forward, RouteTable, Rule, VirtualHost, WeightedTarget
@@ -146,7 +146,11 @@ def _host_callers(host: ServiceResources) -> set[str]:
     namespaces.update(source.namespace for item in routes for source in sources_of(item))
     exported = [*(entry.export_to for entry in host.definitions), *(rule.export_to for rule in rules)]
     others = {namespace for export_to in exported for namespace in export_to or ()}
-    return namespaces | others if len(namespaces | others) > 1 else set()
+    return namespaces | others if len(namespaces | others) > 1 or any(map(_skips_verification, rules)) else set()
+
+
+def _skips_verification(rule: DestinationSet) -> bool:
+    return any(verifying(policy) != policy for policy in rule.policies.values())
 
 
 def traffic_config(config: Entries | TrafficConfig) -> TrafficConfig:
@@ -302,9 +306,26 @@ class ServiceConfig:
     def policies(self) -> dict[str, Sourced[TargetPolicy]]:
         """The policies for calls to the service on any route, by subset. "" is for the whole service."""
         found = _policies_of(self.destination_rules)
-        if self._placed_rules == self.destination_rules:
+        if self._placed_rules != self.destination_rules:
+            found = keeping_tls(found, _policies_of(self._placed_rules))
+        if not self.resources.definitions:
             return found
-        return keeping_tls(found, _policies_of(self._placed_rules))
+        return {
+            subset: Sourced(verifying(policy.value), policy.source) if self._is_foreign(policy.source) else policy
+            for subset, policy in found.items()
+        }
+
+    @property
+    def unverifying_rules(self) -> list[Source]:
+        """The other teams' rules that set an external host's TLS, except for their `insecureSkipVerify`."""
+        in_effect = {policy.source for policy in self.policies.values()}
+        rules = (*self.destination_rules, *self._placed_rules) if self.resources.definitions else ()
+        found = (rule.source for rule in rules if rule.source in in_effect and _skips_verification(rule))
+        return [*filter(self._is_foreign, dict.fromkeys(found))]
+
+    def _is_foreign(self, source: Source | None) -> bool:
+        trusted = self._config.caller_namespace, *self.resources.operator_namespaces
+        return source is not None and source.namespace not in trusted
 
     @property
     def inherits_policies(self) -> bool:
@@ -371,25 +392,9 @@ class ServiceConfig:
         """The layers with only the routes that may apply. A newer entry's are for the callers that use that entry."""
         if not self.resources.definitions:
             return self._layers
-        ignored = self.ignored_routes
-        return [
-            msgspec.structs.replace(
-                layer,
-                virtual_services=tuple(routes for routes in layer.virtual_services if routes not in ignored),
-                gateway_routes=None if layer.gateway_routes in ignored else layer.gateway_routes,
-                tcp_routes=tuple(routes for routes in layer.tcp_routes if routes not in ignored),
-            )
-            if ignored
-            else layer
-            for layer in self._layers
-            if layer.newer_entry_in in ("", self._definer)
-        ]
-
-    @cached_property
-    def ignored_routes(self) -> list[AnyRoutes]:
-        """The routes of an external host that could remove its TLS, or divert the calls of another team."""
+        layers = [layer for layer in self._layers if layer.newer_entry_in in ("", self._definer)]
         calls = self.host_calls
-        return [] if calls is None else [*calls.unencrypting_routes(), *calls.diverting_routes()]
+        return layers if calls is None else [*map(calls.with_own_routes, layers)]
 
     @property
     def host_calls(self) -> HostCalls | None:
@@ -400,13 +405,6 @@ class ServiceConfig:
         own = (selected for selected in self.selected_policies if selected.source.namespace == caller)
         views = self.policies, *({"": Sourced(selected.policy, selected.source)} for selected in own)
         return HostCalls(host=self.resources, caller=caller, definer=self._definer, views=views)
-
-    @property
-    def imposed_routes(self) -> list[Source]:
-        """The other teams' routes that apply to a host that the operator defines."""
-        sources = *self.routes.sources, *(routes.source for routes in self.tcp_routes)
-        calls = HostCalls(host=self.resources, caller=self._config.caller_namespace, definer=self._definer, views=())
-        return [source for source in sources if calls.is_imposed(source)]
 
     @property
     def backend_tls(self) -> tuple[BackendTls, ...]:

@@ -63,6 +63,15 @@ def keeping_tls(policies: Policies, displaced: Policies) -> dict[str, Sourced[Ta
     return found
 
 
+def verifying(policy: TargetPolicy) -> TargetPolicy:
+    """Return a policy without `insecureSkipVerify`, which a team can set only for its own calls."""
+    if isinstance(policy, PortLevelPolicy):
+        policy = replace(policy, by_port={port: verifying(at_port) for port, at_port in policy.by_port.items()})
+    if isinstance(policy, TlsPolicy) and policy.tls and policy.tls.originates and policy.tls.skips_verification:
+        return replace(policy, tls=replace(policy.tls, skips_verification=False))
+    return policy
+
+
 def tls_at(policy: TargetPolicy, port: int) -> ClientTls | None:
     """Return a policy's TLS settings for one port."""
     at_port = policy_at(policy, (port,))

@@ -1,26 +1,25 @@
-"""The routes of an external host that are ignored, because they could turn its TLS into plaintext, or divert its calls.
+"""The routes of an external host that do not apply to a caller.
 
-As in Istio, any namespace may route calls to a host, and a route can choose a port or a host without TLS. Two kinds of
-routes may not do that:
+A route is *foreign* unless it is in the caller's namespace, the operator's, or the one that defines the host. It could
+fail other namespaces' calls, or give a team their credentials and their data, so it does not apply. Only its way from a
+plaintext port to one with TLS remains, unless that port leads to another team's endpoints.
 
-- Those of a team, for other namespaces' calls to a host that the operator defines and encrypts at every port.
-- Those attached to the entry that defines a host, if that is not the oldest.
-
+The routes attached to the entry that defines a host must not remove encryption either, if that entry is not the oldest.
 A target counts as encrypted if it is a mesh service, or a port of the same host for which a policy sets TLS.
-
-A team's route for a host that the operator defines also must not *divert* other namespaces' calls: to a service, a
-mirror or another host, or to a response of its own. That would give the team their credentials and their data.
 """
 
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 
 import msgspec
+from msgspec.structs import replace
 
+from mesh.model.match import RouteMatch
 from mesh.traffic.external_hosts import is_external
-from mesh.traffic.host_precedence import Policies, encrypts, named_ports
-from mesh.traffic.route import DirectResponse, Forward, Rule, WeightedTarget
+from mesh.traffic.host_precedence import Policies, defining_namespace, encrypts, named_ports
+from mesh.traffic.route import Forward, RouteTable, Rule, VirtualHost, WeightedTarget
 from mesh.traffic.service_resources import RouteSet, ServiceResources, TcpRouteSet, parse_target
 from mesh.traffic.sources import Source
+from mesh.traffic.tcp_route import TcpRule
 
 AnyRoutes = RouteSet | TcpRouteSet
 
@@ -33,35 +32,51 @@ class HostCalls(msgspec.Struct, frozen=True, kw_only=True):
     definer: str
     views: Sequence[Policies]
 
-    def diverting_routes(self) -> list[AnyRoutes]:
-        """Return the other teams' routes that would take the caller's calls away from the operator's host."""
+    def foreign_routes(self) -> list[AnyRoutes]:
+        """Return the routes that the caller can see, but that are another team's."""
+        trusted = "", self.caller, self.definer, *self.host.operator_namespaces
         visible = (routes for layer in (self.host, *self.host.inherited) for routes in self._visible(layer))
-        imposed = (routes for routes in visible if all(map(self.is_imposed, sources_of(routes))))
-        return [routes for routes in imposed if self._diverts(routes)]
-
-    def _diverts(self, routes: AnyRoutes) -> bool:
-        if any(to.host_rewrite or not self._is_own(parse_target(to.target)[0].name) for to, _ in _targets(routes)):
-            return True
-        hosts = routes.table.hosts if isinstance(routes, RouteSet) else ()
-        return any(_leaves_host(rule) for host in hosts for rule in host.rules)
+        return [routes for routes in visible if all(source.namespace not in trusted for source in sources_of(routes))]
 
     def unencrypting_routes(self) -> list[AnyRoutes]:
-        """Return the routes that the caller can see, but that could remove TLS."""
+        """Return the routes of a newer entry that could remove TLS."""
         layers = self.host, *self.host.inherited
-        former = [routes for layer in layers if not layer.newer_entry_in for routes in self._visible(layer)]
-        newer = [routes for layer in layers if layer.newer_entry_in == self.definer for routes in self._visible(layer)]
-        ignored = [routes for routes in newer if self._may_remove_tls(routes, replaces_routes=bool(former))]
-        unsafe = [routes for routes in former if self._may_be_plaintext(routes)]
-        # Without the team's routes, every call must be encrypted. Otherwise those may be what encrypts some.
-        is_encrypted = all(all(_encrypted_ports(view, "")) for view in self.views)
-        if is_encrypted and all(self.is_imposed(source) for routes in unsafe for source in sources_of(routes)):
-            ignored += unsafe
-        return ignored
+        has_former = any(any(self._visible(layer)) for layer in layers if not layer.newer_entry_in)
+        newer = (routes for layer in layers if layer.newer_entry_in == self.definer for routes in self._visible(layer))
+        return [routes for routes in newer if self._may_remove_tls(routes, replaces_routes=has_former)]
 
-    def is_imposed(self, source: Source) -> bool:
-        """Return whether a resource is another team's, for a host that the operator defines."""
-        trusted = self.host.operator_namespaces
-        return self.definer in trusted and source.namespace not in ("", self.caller, *trusted)
+    def with_own_routes(self, layer: ServiceResources) -> ServiceResources:
+        """Return a layer without the routes that do not apply, and with only the ways to TLS of the foreign ones."""
+        foreign, unencrypting = self.foreign_routes(), self.unencrypting_routes()
+
+        def kept[RoutesT: (RouteSet, TcpRouteSet)](found: Iterable[RoutesT]) -> Iterator[RoutesT]:
+            for routes in found:
+                if routes not in foreign:
+                    yield from (routes,) if routes not in unencrypting else ()
+                elif ways := self.ways_to_tls(routes):
+                    yield _forwarding(routes, ways)
+
+        return replace(
+            layer,
+            virtual_services=tuple(kept(layer.virtual_services)),
+            gateway_routes=next(kept(filter(None, (layer.gateway_routes,))), None),
+            tcp_routes=tuple(kept(layer.tcp_routes)),
+        )
+
+    def ways_to_tls(self, routes: AnyRoutes) -> dict[tuple[int, ...], WeightedTarget]:
+        """Return by the dialed ports, or by none for all, a target at the same host that encrypts plaintext calls."""
+        ways: dict[tuple[int, ...], WeightedTarget] = {}
+        for target, ports in _targets(routes):
+            is_plain = not all(all(_encrypted_ports(view, "", ports)) for view in self.views)
+            is_definers = self._is_own(parse_target(target.target)[0].name) and self._is_definers_port(target.port)
+            if is_plain and is_definers and self._is_encrypted(target, ports):
+                ways.setdefault(ports, WeightedTarget(target.target, port=target.port))
+        return ways
+
+    def _is_definers_port(self, port: int) -> bool:
+        """Return whether a target's port, or 0 for the dialed one, leads to the endpoints of no other team."""
+        definer = defining_namespace((entry for entry in self.host.definitions if entry.port == port), self.caller)
+        return definer in ("", self.definer, *self.host.operator_namespaces)
 
     def _visible(self, layer: ServiceResources) -> Iterator[AnyRoutes]:
         found: tuple[AnyRoutes, ...] = (*layer.route_sets, *layer.tcp_routes)
@@ -95,11 +110,16 @@ class HostCalls(msgspec.Struct, frozen=True, kw_only=True):
         return all(all(_encrypted_ports(view, subset, ports)) for view in self.views)
 
 
-def _leaves_host(rule: Rule) -> bool:
-    action = rule.action
-    if isinstance(action, DirectResponse):
-        return action.status < 400  # routes end with a 404 of Mesh's own
-    return not isinstance(action, Forward) or bool(action.host_rewrite or rule.mirrors)
+def _forwarding[RoutesT: (RouteSet, TcpRouteSet)](
+    routes: RoutesT, ways: Mapping[tuple[int, ...], WeightedTarget]
+) -> RoutesT:
+    """Return routes that do nothing but choose these targets."""
+    name = sources_of(routes)[0].name
+    choices = [((RouteMatch(ports=ports),) if ports else (), (target,)) for ports, target in ways.items()]
+    if isinstance(routes, TcpRouteSet):
+        return replace(routes, rules=tuple(TcpRule(targets, name, matches) for matches, targets in choices))
+    rules = tuple(Rule(Forward(targets), name=name, matches=matches) for matches, targets in choices)
+    return replace(routes, table=RouteTable((VirtualHost(rules, name),), name), rule_sources={})
 
 
 def sources_of(routes: AnyRoutes) -> tuple[Source, ...]:

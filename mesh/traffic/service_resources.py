@@ -71,6 +71,7 @@ class HostDefinition(msgspec.Struct, frozen=True, kw_only=True):
     """A ServiceEntry for an external host, as far as it decides the precedence. See `mesh.traffic.host_precedence`."""
 
     namespace: str
+    port: int
     export_to: ExportTo
     wildcard_level: int  # 0 if the entry names the host, and higher for each wider wildcard
     is_root: bool

@@ -27,15 +27,11 @@ _KINDS_AND_FIXES = {
     ),
     "ignored-route": (
         kinds.HOST_ROUTE_IGNORED,
-        f"route only to ports with TLS, or write the route as a VirtualService in {ROOT_NAMESPACE}",
+        f'write the route as a VirtualService in {ROOT_NAMESPACE}, or set its `exportTo: ["."]`',
     ),
-    "imposed-route": (
-        kinds.HOST_ROUTED_BY_TEAM,
-        f'move the route to {ROOT_NAMESPACE}, or delete it, or set its `exportTo: ["."]`',
-    ),
-    "unverified": (
-        kinds.HOST_UNVERIFIED,
-        f'remove `insecureSkipVerify`, set `exportTo: ["."]`, or write the host\'s DestinationRule in {ROOT_NAMESPACE}',
+    "verified": (
+        kinds.HOST_RULE_OVERRIDDEN,
+        f"replace `insecureSkipVerify` with the host's CA, or write the host's DestinationRule in {ROOT_NAMESPACE}",
     ),
 }
 

@@ -10,6 +10,7 @@ import pytest
 from agent.interfaces.analysis.checks.external_hosts import check_external_hosts
 from mesh.effective.host_conflicts import host_notes
 from mesh.traffic.external_hosts import host_label
+from mesh.traffic.route import Forward, Rule, WeightedTarget
 from tests.agent.host.sidecars import external_calls
 from tests.agent.host.sidecars.external_calls import HOST, PORTS, calls, listener_for, sidecar
 from tests.support.gateways.istio_gateways import Stored
@@ -140,10 +141,30 @@ def test_a_teams_route_turns_the_operators_tls_into_plaintext_only_for_itself():
     assert "is ignored" in notes(*manifests)["VirtualService team-a"]
 
 
-def test_a_teams_route_that_encrypts_the_operators_host_stays_and_is_reported():
-    manifests = entry(ROOT, ports=BOTH_PORTS), tls_at_port(ROOT, 8080), host_route("team-a", port=8080)
+def test_only_the_way_to_tls_remains_of_a_teams_route_for_the_operators_host():
+    route = host_route("team-a", port=8080)
+    route["spec"]["http"][0] |= {"fault": ABORT, "timeout": "1s"}
+    manifests = entry(ROOT, ports=BOTH_PORTS), tls_at_port(ROOT, 8080), route
     assert transports(manifests) == "tls"
-    assert list(findings(*manifests)) == ["host-routed-by-team"]
+    ((rule,),) = (host.rules for host in routes_of(manifests, "shop").table.hosts)
+    assert rule == Rule(Forward((WeightedTarget(host_label(HOST), port=8080),)), name=rule.name)
+    assert "leads their plaintext calls to a port with TLS" in findings(*manifests)["host-route-ignored"]
+
+
+def test_a_teams_route_leads_no_other_namespace_to_its_own_port_of_the_operators_host():
+    teams = entry("team-a", port=8080), tls_at_port("team-a", 8080), host_route("team-a", port=8080)
+    assert (routed_by((*teams, entry(ROOT)), "shop"), routed_by(teams, "shop")) == ([], ["team-a"])
+
+
+def test_a_team_skips_verification_only_for_its_own_calls():
+    at_port = [{"port": {"number": 80}, "tls": {"mode": "SIMPLE", "insecureSkipVerify": True}}]
+    for rule in (
+        tls("team-a", insecureSkipVerify=True),
+        destination_rule(HOST, namespace="team-a", trafficPolicy={"portLevelSettings": at_port}),
+    ):
+        config = Stored(entry("team-a"), rule).config
+        settings = [listener_for(sidecar(config, caller), 80).target.tls for caller in ("team-a", "shop")]
+        assert [tls.verification == "none" for tls in settings] == [True, False]
 
 
 def diverting(namespace, rule):
@@ -151,7 +172,11 @@ def diverting(namespace, rule):
 
 
 TO_HOST = {"route": [{"destination": {"host": HOST}}]}
+ABORT = {"abort": {"httpStatus": 503, "percentage": {"value": 100}}}
 DIVERSIONS = [
+    TO_HOST | {"fault": ABORT},
+    TO_HOST | {"timeout": "0.001s"},
+    TO_HOST | {"rewrite": {"uri": "/refund"}},
     {"route": [{"destination": {"host": "collector"}}]},
     {"route": [{"destination": {"host": "mirror.example"}}]},
     TO_HOST | {"mirror": {"host": "collector"}},
@@ -161,9 +186,12 @@ DIVERSIONS = [
 ]
 
 
+def routes_of(manifests, caller):
+    return Stored(*manifests).config.seen_from(caller).service(host_label(HOST)).routes
+
+
 def routed_by(manifests, caller):
-    sources = Stored(*manifests).config.seen_from(caller).service(host_label(HOST)).routes.sources
-    return [source.namespace for source in sources]
+    return [source.namespace for source in routes_of(manifests, caller).sources]
 
 
 @pytest.mark.parametrize("rule", DIVERSIONS)
@@ -173,6 +201,7 @@ def test_a_team_diverts_only_its_own_calls_to_the_operators_host(rule):
     assert list(findings(*manifests)) == ["host-route-ignored"]
     assert routed_by((entry(ROOT), MIRROR, diverting(ROOT, rule)), "shop") == [ROOT]
     assert routed_by((entry("team-a"), MIRROR, diverting("team-a", rule)), "shop") == ["team-a"]
+    assert routed_by((entry("team-b"), MIRROR, diverting("team-a", rule)), "shop") == []
 
 
 def test_a_team_does_not_divert_the_connections_of_others_to_the_operators_host():
@@ -196,7 +225,7 @@ def findings(*manifests):
         ([entry("team-a", exportTo=["."]), tls("team-a", insecureSkipVerify=True)], []),
         ([entry("team-a"), entry("team-b")], ["host-defined-twice"]),
         ([entry(ROOT, WILDCARD), entry("team-a")], ["host-defined-twice"]),
-        ([entry("team-a"), tls("team-a", insecureSkipVerify=True)], ["host-unverified"]),
+        ([entry("team-a"), tls("team-a", insecureSkipVerify=True)], ["host-rule-overridden"]),
         ([entry("team-a"), tls("team-a", insecureSkipVerify=True), tls(ROOT)], ["host-rule-overridden"]),
         ([entry("team-a"), tls("team-a"), entry(ROOT)], ["host-defined-twice", "host-tls-kept"]),
     ],
@@ -214,7 +243,7 @@ def test_only_the_operator_is_told_the_names_of_other_namespaces():
     found = notes(entry("team-a"), tls("team-a", insecureSkipVerify=True), entry("team-b"), entry(ROOT))
     assert "team-a/" in found[f"ServiceEntry {ROOT}"]
     assert f"another namespace defines {HOST}" in found["ServiceEntry team-b"]
-    assert "turns off the verification" in found["DestinationRule team-a"]
+    assert "applies only in this namespace" in found["DestinationRule team-a"]
     assert not [text for subject, text in found.items() if ROOT not in subject and "team-" in text]
 
 
@@ -257,6 +286,17 @@ def random_manifests(rng, *, has_routes=True):
     return found
 
 
+def was_diverted(manifests, call):
+    """Return whether a foreign route led a call to a team's entry, or to mTLS. The upgrade check lists that route."""
+    (caller,) = {word for word in call.split() if word in (*ADDRESSES, "shop")}
+    host_calls = Stored(*manifests).config.seen_from(caller).service(host_label(HOST)).host_calls
+    if not (host_calls and host_calls.foreign_routes()):
+        return False
+    entries = [one["spec"] for one in manifests if one["kind"] == "ServiceEntry"]
+    has_all_ports = all(host_calls._is_definers_port(port) for port in PORTS)
+    return not has_all_ports or any(spec.get("location") == "MESH_INTERNAL" for spec in entries)
+
+
 @pytest.mark.slow
 def test_no_call_that_the_previous_release_encrypted_becomes_plaintext():
     rng = random.Random(random.getrandbits(32))
@@ -267,10 +307,11 @@ def test_no_call_that_the_previous_release_encrypted_becomes_plaintext():
     for manifests, before in zip(cases, released, strict=True):
         after = calls(manifests)
         # With another route, a listener has other targets, so only the one that gets the calls is compared.
-        has_routes = any(resource["kind"] == "HTTPRoute" for resource in manifests)
+        of_teams = {one["kind"] for one in manifests if "team" in one["metadata"].get("namespace", "")}
+        has_routes = "VirtualService" in of_teams or any(resource["kind"] == "HTTPRoute" for resource in manifests)
         compared = (call for call in before if not has_routes or call.endswith("routed"))
         for call in (call for call in compared if before[call]["transport"] == "tls"):
-            assert after[call]["transport"] != "plaintext", (call, manifests)
+            assert after[call]["transport"] != "plaintext" or was_diverted(manifests, call), (call, manifests)
             encrypted.add("gateway" if "gateway" in call else "envoy" if "envoy" in call else "sidecar")
     assert encrypted == {"sidecar", "gateway", "envoy"}
 
