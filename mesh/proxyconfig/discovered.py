@@ -27,6 +27,7 @@ from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, TargetCo
 from mesh.proxyconfig.dialed_chain import dialed_chain
 from mesh.proxyconfig.endpoints import endpoint_id
 from mesh.proxyconfig.peer_groups import PeerGroups, TargetEndpoints, with_probe_target
+from mesh.proxyconfig.shared_names import namespaces_of
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.traffic.chain import Chain, without_routes
 from mesh.traffic.effective import Entries
@@ -113,8 +114,8 @@ def discovered_listeners(
         return
     assert known.chain is not None
     chain = dialed_chain(known.chain, here)
-    renderer = _Renderer(upstream, known, chain, here)
-    if chain is not known.chain:
+    renderer = _Renderer(upstream, known, chain, dataclasses.replace(here, is_dialed=True))
+    if chain is not known.chain or namespaces_of(name, rows):
         render = renderer.of(chain)
         by_port = {port: renderer.listener(render, port) for port in by_port}
     peers, targets = PeerGroups(render, rows, entries, here), dict[int, list[_Target]]()

@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from mesh.authz import authorize
 from mesh.causes import Cause, Caused
 from mesh.effective.upstream import has_own_balancer, upstream_config
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, format_list
 from mesh.model.catalog import TERMINATING_KIND, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
@@ -53,6 +53,7 @@ from mesh.proxyconfig.remote_endpoints import RemoteGroup, Remotes
 from mesh.proxyconfig.roles import as_successors, role_of, without_stopped_holders
 from mesh.proxyconfig.server_names import service_server_name
 from mesh.proxyconfig.service_routing import with_service_routing
+from mesh.proxyconfig.shared_names import called_namespace, namespaces_of
 from mesh.proxyconfig.standbys import as_outdated, declares_tcp, with_condition, without_condition
 from mesh.proxyconfig.undeclared_ports import undeclared_target
 from mesh.proxyconfig.unmeshed import are_unmeshed, has_unmeshed, plaintext_endpoints
@@ -68,6 +69,7 @@ from mesh.traffic.service_resources import parse_target
 
 # Istio's locality failover: the caller's region comes first, then the region that a rule names, then all others.
 _RANKS = 5  # the caller's region in its datacenter and in others, the named region, and the rest likewise
+_NAMESPACES_MAX = 4  # in a warning
 
 
 @dataclass(frozen=True)
@@ -114,6 +116,7 @@ class CallerContext:
     default_retry: RetryPolicy | None = None  # from the mesh-wide settings
     moves_dialed_calls: bool = False  # the proxy's setting
     hold_ms: tuple[int, int] = 0, 0  # its settings for requests and for connections, which wait for a role
+    is_dialed: bool = False  # it has chosen an instance by its address, in whichever namespace
 
 
 def outbound_listener(
@@ -594,8 +597,8 @@ class UpstreamRender:
             if not instances.service:
                 self._warnings.append(f"upstream {self._name}: no prepared query has this name or ID, so calls fail")
             return selected_by(instances.query, rows)
-        if instances.namespace:
-            rows = tuple(row for row in rows if meta_namespace((row.service.meta,)) == instances.namespace)
+        if namespace := instances.namespace or self._implied_namespace(instances, rows):
+            rows = tuple(row for row in rows if meta_namespace((row.service.meta,)) == namespace)
         if not instances.filter:
             return list(rows)
         gateways = [row for row in rows if row.service.kind == TERMINATING_KIND]  # these apply the filter themselves
@@ -608,6 +611,22 @@ class UpstreamRender:
                 f"cannot be applied, so the subset is empty: {error}"
             )
             return []
+
+    def _implied_namespace(self, instances: Instances, rows: Sequence[ServiceHealth]) -> str:
+        """Return the namespace that the caller means by a name that is in several, or ""."""
+        egress = self._here.egress
+        if egress is None or self._here.is_dialed or instances.is_peer:
+            return ""
+        if not (namespaces := namespaces_of(instances.service, rows)):
+            return ""
+        namespace = called_namespace(egress.workload.namespace, namespaces)
+        if namespace not in namespaces:
+            self._warnings.append(
+                f"upstream {self._name}: calls fail, because {instances.service} has instances in the namespaces "
+                f"{format_list(namespaces, _NAMESPACES_MAX)}; give them different names, or route {instances.service} "
+                f"to {instances.service}.NAMESPACE.svc.cluster.local with a VirtualService in the caller's namespace"
+            )
+        return namespace
 
 
 def _subset(rows: Sequence[ServiceHealth], instances: Instances, datacenter: str) -> list[ServiceHealth]:

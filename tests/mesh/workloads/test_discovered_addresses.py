@@ -13,6 +13,7 @@ from mesh.model.check import Check, ServiceHealth
 from mesh.model.discovered import DISCOVERED_KEY, PROOF_PREFIX, discovered_addresses
 from mesh.nftables import capture_rules
 from mesh.proxyconfig.captured import diverted_names
+from mesh.proxyconfig.external import egress_of
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs
 from mesh.proxyconfig.virtual import VirtualListeners
 from mesh.traffic.chain import Chain, ChainTarget, Instances
@@ -21,6 +22,7 @@ from mesh.traffic.route import WeightedTarget
 from mesh.traffic.tcp_route import TcpRule
 from mesh.wire import encode
 from mesh.workloads.hosts import add_names, own_addresses
+from tests.support.resources.effective import effective
 from tests.support.sidecars.managed_sidecars import proxy_of
 
 WHOLE = Chain("api", "tcp", ChainTarget("api", (Instances("api"),)))
@@ -181,3 +183,30 @@ def test_ten_times_the_instances_cost_at_most_twelve_times_the_calls_and_bytes(c
         return len(events), len(encode(list(listeners.values())))
 
     assert all(large <= 12 * small for small, large in zip(cost(20), cost(200), strict=True))
+
+
+@pytest.mark.parametrize(
+    ("namespaces", "caller", "reached"),
+    [
+        (("prod", "dev"), "prod", [1]),
+        (("prod", "dev"), "dev", [2]),
+        (("prod", "dev", ""), "prod", [1]),
+        (("prod", "dev", ""), "ops", [3]),
+        (("prod", "dev"), "ops", []),
+        (("prod", "prod"), "ops", [1, 2]),
+    ],
+)
+def test_a_name_leads_to_one_namespace_and_an_address_to_its_instance(namespaces, caller, reached):
+    rows = [
+        instance(number, meta={DISCOVERED_KEY: str(30000 + number), "namespace": namespace})
+        for number, namespace in enumerate(namespaces, 1)
+    ]
+    egress = egress_of(replace(proxy_of("web"), meta={"namespace": caller}), effective({}, []))
+    here, warnings = CallerContext("dc1", "test.consul", None, egress), []
+    service = AddressedService("api", "240.0.0.1", addresses=ServiceAddresses())
+    upstreams = {"api": UpstreamInputs(WHOLE, {"api": tuple(rows)})}
+    listeners = VirtualListeners().render((service,), upstreams, (), {}, here, {}, warnings, ())
+    found = {listener.bind_address: receivers(listener.target) for listener in listeners}
+    assert found.pop("240.0.0.1") == [f"10.0.0.{number}" for number in reached]
+    assert found == {row.node.address: [row.node.address] for row in rows}
+    assert any("has instances in the namespaces dev, prod" in text for text in warnings) == (not reached)
