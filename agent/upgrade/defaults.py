@@ -117,6 +117,8 @@ def workload_egress(cluster: StoredCluster) -> Iterator[Change]:
         if ignored_rules:
             yield from _egress_rules(cluster, egress)
         was_redirected = egress.workload.mesh_only.value and not ignored_rules
+        if not egress.workload.mesh_only.value:
+            yield from _reserved_ports(cluster, egress)
         if not was_redirected and _without(cluster, "workload_external_routes", (sidecar,)):
             yield from _external_routes(cluster, egress)
 
@@ -151,10 +153,9 @@ def _lists(egress: Egress, pair: Pair) -> bool:
     return any(entry.covers(pair.destination, pair.port) and egress.workload.may_dial(entry) for entry in egress.known)
 
 
-def _external_routes(cluster: StoredCluster, egress: Egress) -> Iterator[Change]:
+def _reserved_ports(cluster: StoredCluster, egress: Egress) -> Iterator[Change]:
     chain_of = partial(cluster.chain, namespace=egress.workload.namespace)
     for routed in routed_hosts(egress, egress.dialable(cluster.config.resources), chain_of, cluster.config):
-        was_redirected = routed.is_encrypted and not routed.negotiates_tls
         if routed.reserves_port:
             host, port = routed.host.name, routed.host.outside.port
             yield Change(
@@ -164,6 +165,12 @@ def _external_routes(cluster: StoredCluster, egress: Egress) -> Iterator[Change]
                 "TLS origination; such calls are not recorded",
                 fix=f"if it makes any, give those hosts a ServiceEntry, or give {host} `addresses`",
             )
+
+
+def _external_routes(cluster: StoredCluster, egress: Egress) -> Iterator[Change]:
+    chain_of = partial(cluster.chain, namespace=egress.workload.namespace)
+    for routed in routed_hosts(egress, egress.dialable(cluster.config.resources), chain_of, cluster.config):
+        was_redirected = routed.is_encrypted and not routed.negotiates_tls
         if routed.is_for_exports or routed.has_only_defaults or was_redirected or routed.host.is_in(VIRTUAL_NETWORK):
             continue
         effect = "; its TLS origination makes the calls fail" if routed.negotiates_tls else ""

@@ -1,4 +1,4 @@
-"""The teams' routes that no longer divert other namespaces' calls to an external host of the operator."""
+"""The teams' rules for an external host that no longer apply to the calls of other namespaces."""
 
 from collections.abc import Iterator
 
@@ -8,20 +8,22 @@ from mesh.resources.names import ROOT_NAMESPACE
 from mesh.traffic.external_hosts import display_name, is_external
 from mesh.traffic.host_routes import sources_of
 
+_MOVE = f"to keep today's behaviour, move it to {ROOT_NAMESPACE}"
 
-def diverting_routes(cluster: StoredCluster) -> Iterator[Change]:
+
+def foreign_rules(cluster: StoredCluster) -> Iterator[Change]:
     config = cluster.config
     for label in filter(is_external, config.resources):
+        host = display_name(label)
         for namespace in config.caller_namespaces((label,)):
-            if (calls := config.seen_from(namespace).service(label).host_calls) is None:
-                continue
-            already_ignored = calls.unencrypting_routes()
-            for routes in (routes for routes in calls.diverting_routes() if routes not in already_ignored):
-                for source in sources_of(routes):
-                    yield Change(
-                        kind="moved",
-                        subject=str(source),
-                        text=f"it no longer routes the calls of other namespaces to {display_name(label)}, which the "
-                        "operator defines; those go directly to that host, without any TLS that this route leads to",
-                        fix=f"to keep today's behaviour, move it to {ROOT_NAMESPACE}",
-                    )
+            service = config.seen_from(namespace).service(label)
+            for source in service.unverifying_rules:
+                text = f"other namespaces begin to verify the certificate of {host}, despite its insecureSkipVerify"
+                yield Change(kind="denied", subject=str(source), text=text, fix=_MOVE)
+            calls = service.host_calls
+            for source in (source for routes in calls.foreign_routes() for source in sources_of(routes)) if calls else ():
+                text = (
+                    f"it routes no calls of other namespaces to {host}, which another namespace defines; those go "
+                    "directly to that host, without any gateway or mTLS that this route leads to"
+                )
+                yield Change(kind="moved", subject=str(source), text=text, fix=_MOVE)

@@ -4,12 +4,15 @@ They happen when each host is upgraded. Stopped workloads are not in the catalog
 """
 
 from collections.abc import Iterator
+from functools import partial
 
 from agent.upgrade.change import Change
 from agent.upgrade.cluster import StoredCluster, service_of
 from mesh.model.host_workloads import KIND_KEY, LISTED_AS_KEY, NAME_KEY, UNIT_ADDRESS
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
+from mesh.proxyconfig.external import egress_of
+from mesh.proxyconfig.routed_hosts import routed_hosts
 from mesh.workloads.unit_address import LOOPBACK
 
 _SOURCE_IP = ProxySettings.preserve_source_ip.key
@@ -32,6 +35,27 @@ def early_workloads(cluster: StoredCluster) -> Iterator[Change]:
         if proxy.network_namespace and cluster.mesh_wide.get(_SOURCE_IP) is True:
             text = f"its containers no longer inherit {_SOURCE_IP}, so their callers appear to be local"
             yield Change(kind="setting", subject=name, text=text, fix="give them the label mesh.source-ip=caller")
+
+
+def address_filters(cluster: StoredCluster) -> Iterator[Change]:
+    """Yield the units with rules for external hosts. The catalog does not show whether one has `IPAddressDeny=`."""
+    for sidecar in (sidecar for sidecar in cluster.sidecars if sidecar.meta.get(KIND_KEY) == "unit"):
+        name = service_of(sidecar)
+        egress = egress_of(cluster.with_defaults(sidecar), cluster.config, cluster.store.intentions.match_source(name))
+        chain_of = partial(cluster.chain, namespace=egress.workload.namespace)
+        routed = routed_hosts(egress, egress.dialable(cluster.config.resources), chain_of, cluster.config)
+        if egress.workload.mesh_only.value:
+            text = "that begins to block the hosts of ServiceEntries too"
+        elif egress.restricted or any(host.redirects_port for host in routed):
+            text = "intentions, routes and TLS origination begin to apply to its external calls"
+        else:
+            continue
+        yield Change(
+            kind="unknown",
+            subject=f"IPAddressDeny= of {name}",
+            text=f"if its unit has that setting, {text}",
+            fix="give such a unit IPAddressAllow= for localhost and for the hosts that it calls",
+        )
 
 
 def loopback_units(cluster: StoredCluster) -> Iterator[Change]:
