@@ -1,7 +1,7 @@
 """The read queries on the replicated state. Each query is a struct, so it can be sent to a server over RPC."""
 
 from collections.abc import Sequence
-from typing import Literal, cast
+from typing import Final, Literal, cast
 
 import msgspec
 
@@ -223,8 +223,17 @@ class ListScopedEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=Tru
     scope: str
 
 
-class ListOverriddenEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=True):
-    """A query for the primary's entries that local ones override, without intentions."""
+class ListOverriddenEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=True, omit_defaults=True):
+    """A query for the primary's entries that local ones override, without intentions.
+
+    With `proposed`, which are encoded `ENTRIES`, it instead returns those that would lift a restriction of the primary.
+    They have no body, and the reason is their metadata `OVERRULED_KEY`. A server of PREVIOUS ignores the field.
+    """
+
+    proposed: bytes = b""
+
+
+ENTRIES: Final[Codec[tuple[ConfigEntry, ...]]] = Codec(tuple[ConfigEntry, ...])
 
 
 class GetCaRoots(ReadQuery[CaRoots], frozen=True, tag=True):
@@ -447,7 +456,7 @@ _RESULT_CODECS: dict[type[object], Codec[object]] = {
     GetConfigEntry: Codec(ConfigEntry | None),
     ListConfigEntries: Codec(tuple[ConfigEntry, ...]),
     ListScopedEntries: Codec(tuple[ConfigEntry, ...]),
-    ListOverriddenEntries: Codec(tuple[ConfigEntry, ...]),
+    ListOverriddenEntries: ENTRIES,
     GetCaRoots: Codec(CaRoots),
     GetCaConfig: Codec(CaConfig),
     ListVirtualNetworks: Codec(tuple[str, ...]),

@@ -38,6 +38,11 @@ _PLAINTEXT: Final = re.compile(r"\b(?:PERMISSIVE|DISABLE)\b")
 _COPY_SUFFIX: Final = ".primary"
 
 
+def may_lift_restrictions(entry: ConfigEntry) -> bool:
+    """Return whether `require_no_weaker` can reject an entry of this kind."""
+    return entry.kind in (*PROXY_KINDS, _PROVIDER) or _is_policy(entry)
+
+
 def require_no_weaker(entries: Iterable[ConfigEntry], config: ConfigTable, replicas: ReplicaTable) -> None:
     """Raise Refused if a local entry would lift a restriction of the primary."""
     for entry in entries:

@@ -6,14 +6,16 @@ from typing import Any
 import msgspec
 from msgspec.structs import replace
 
+from mesh.errors import Refused
 from mesh.model.catalog import MESH_GATEWAY_KIND, NodeServices, ServiceNode
 from mesh.model.check import Check, ServiceHealth
-from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS
+from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.coordinate import NodeCoordinate
-from mesh.model.intention import WILDCARD
+from mesh.model.intention import OVERRULED_KEY, WILDCARD
 from mesh.model.kv import Lock
 from mesh.model.peering import EXPORTS_KIND, EXPORTS_NAME, PeeringReport, exports_by_peer
 from mesh.model.query import (
+    ENTRIES,
     FindAclToken,
     GetAclMode,
     GetAutopilotConfig,
@@ -286,8 +288,16 @@ def _scoped_entries(store: Store, query: ListScopedEntries) -> Reading[object]:
     return _reading(store.config.in_scope(query.scope), store.config.index, config_scope_key(query.scope))
 
 
-def _overridden_entries(store: Store, _: ListOverriddenEntries) -> Reading[object]:
-    return _reading(store.replicas.overridden(store.config), store.config.index, *ENTRY_WATCH_KEYS)
+def _overridden_entries(store: Store, query: ListOverriddenEntries) -> Reading[object]:
+    if not query.proposed:
+        return _reading(store.replicas.overridden(store.config), store.config.index, *ENTRY_WATCH_KEYS)
+    rejected = []
+    for entry in ENTRIES.decode(query.proposed):
+        try:
+            store.require_no_weaker((entry,))
+        except Refused as error:
+            rejected.append(ConfigEntry(entry.kind, entry.name, {}, meta={OVERRULED_KEY: str(error)}))
+    return _reading(tuple(rejected), store.config.index, *ENTRY_WATCH_KEYS)
 
 
 def _ca_config(store: Store, query: GetCaConfig) -> Reading[object]:

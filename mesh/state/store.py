@@ -233,7 +233,7 @@ class Store:
                     self.kv.end_lock_delay(key, began)
             case ConfigEntrySet(entry):
                 self._require_owner("", entry.kind, entry.name, entry)
-                self._require_no_weaker((entry,))
+                self.require_no_weaker((entry,))
                 return self._set_config_entry(command, index, changed)
             case ConfigEntryDelete(kind, name):
                 self._require_owner("", kind, name)
@@ -460,7 +460,7 @@ class Store:
                 require_owner(command.owner, None, entry)  # the destination has only single intentions
             else:
                 self._require_owner(command.owner, entry.kind, entry.name, entry)
-        self._require_no_weaker(written)
+        self.require_no_weaker(written)
         overruled = {(kind, fold(name)) for kind, name in command.deleted} & self.config.overruled.keys()
         deleted = [(kind, name) for kind, name in command.deleted if (kind, fold(name)) not in overruled]
         for kind, name in deleted:
@@ -491,7 +491,8 @@ class Store:
         if self.formats >= Level.ENTRY_OWNERS:
             require_owner(writer, self._entry_header(kind, name), written)
 
-    def _require_no_weaker(self, entries: Iterable[ConfigEntry]) -> None:
+    def require_no_weaker(self, entries: Iterable[ConfigEntry]) -> None:
+        """Raise Refused if one of these local entries would lift a restriction of the primary datacenter."""
         if self._is_restricted:
             require_no_weaker(entries, self.config, self.replicas)
 

@@ -17,8 +17,9 @@ from agent.common.definitions import configured_entries
 from agent.common.http.api_basics import segment
 from agent.common.parsing.notices import collect_warnings
 from mesh.errors import ConfigError
-from mesh.model.config_entry import SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.config_entry import PROXY_DEFAULTS, SERVICE_INTENTIONS, ConfigEntry
 from mesh.state.validation import intentions_of
+lazy from mesh.effective.lifted_restrictions import omitted_by
 
 
 @click.group(cls=GoGroup)
@@ -65,6 +66,8 @@ def write(*, file: str, cas: bool, modify_index: int, **_: object) -> None:
     api = connect()
     body, entry, printed = _entry(api, file)
     kind, name = entry.kind, entry.name
+    if entry.key in (("mesh", "mesh"), PROXY_DEFAULTS):
+        _require_stated_restrictions(api, entry, body)
     response = api.call("PUT", "/v1/config", {"cas": modify_index} if cas else None, body=body)
     if response.json() is not True:
         api.fail(f"did not write {kind}/{name}: {_moved_on(kind, name, modify_index)}")
@@ -73,6 +76,14 @@ def write(*, file: str, cas: bool, modify_index: int, **_: object) -> None:
     print_warnings(response, printed)
     if kind == SERVICE_INTENTIONS:
         warn_unknown(api, (name, *(rule.source for rule in intentions_of(entry))), after=(response,))
+
+
+def _require_stated_restrictions(api: Api, entry: ConfigEntry, body: dict[str, Json]) -> None:
+    """Fail if a mesh-wide entry omits a stored restriction. Consul's API would replace the entry regardless."""
+    if stored := api.get_or_none(f"/v1/config/{entry.kind}/{entry.name}"):
+        before = ConfigEntry(entry.kind, entry.name, cast(dict[str, Json], stored))
+        if problem := omitted_by(before, entry, body):
+            api.fail(problem)
 
 
 def _entry(api: Api, file: str) -> tuple[dict[str, Json], ConfigEntry, list[str]]:

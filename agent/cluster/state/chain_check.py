@@ -5,7 +5,7 @@ Two concurrent writes can still produce an invalid state together. Sidecars then
 
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
 from functools import partial
-from itertools import chain
+from itertools import batched, chain
 
 from agent.cluster.state.backend import Backend
 from agent.system.net.addresses import LOOPBACK
@@ -20,8 +20,9 @@ from mesh.errors import ConfigError, Refused, concerning
 from mesh.model.ca import CaRoots
 from mesh.model.catalog import Proxy, Service, Upstream
 from mesh.model.config_entry import GENERAL_KINDS, RESOURCE, SERVICE_INTENTIONS, ConfigEntry
-from mesh.model.intention import Intention
+from mesh.model.intention import OVERRULED_KEY, Intention
 from mesh.model.query import (
+    ENTRIES,
     ListConfigEntries,
     ListIntentions,
     ListOverriddenEntries,
@@ -42,6 +43,7 @@ from mesh.resources.document import with_create_index
 from mesh.resources.names import Namespaces
 from mesh.resources.token_providers import JWT_PROVIDER, providers_in
 from mesh.resources.translate import Translation
+from mesh.state.overruled_entries import may_lift_restrictions
 from mesh.state.validation import intentions_of
 from mesh.traffic.chain import Chain, ChainTarget, Instances, compile_chain
 from mesh.traffic.consul import CHAIN_KINDS
@@ -69,6 +71,7 @@ _turn = ThreadLimit(1)
 # The kinds that sidecars are rendered from. They are always validated in a thread: one entry can have thousands of
 # rules.
 _ROUTING = ("service-router", "service-splitter", "service-resolver", SERVICE_TRAFFIC)
+_PROPOSED_MAX = 8  # entries in one query
 _SERVED = (*_ROUTING, "service-defaults", *GENERAL_KINDS)
 _HOST_KINDS = ("ServiceEntry", "DestinationRule")
 _KINDS = (*CHAIN_KINDS, INGRESS, TERMINATING, EXPORTED)
@@ -190,6 +193,14 @@ async def uncovered_entries(backend: Backend, deleted: Set[Key]) -> dict[Key, Co
     return {entry.key: entry for entry in overridden if entry.key in deleted}
 
 
+async def _require_no_weaker(backend: Backend, written: Iterable[ConfigEntry]) -> None:
+    """Raise Refused if the servers of a secondary datacenter would, so that a dry run shows it too."""
+    for batch in batched(filter(may_lift_restrictions, written), _PROPOSED_MAX, strict=False):
+        for entry in (await backend.read(ListOverriddenEntries(ENTRIES.encode(batch)), ReadOptions())).value:
+            if reason := entry.meta.get(OVERRULED_KEY):
+                raise Refused(reason)
+
+
 def _needing_http(rules: Iterable[Intention], config: EffectiveConfig) -> list[str]:
     """Return the destinations of L7 intentions, except for the hosts of ServiceEntries that have an HTTP port."""
     hosts = {fold(name) for one in config.policies.outside if is_http_like(one.protocol) for name in one.names}
@@ -214,12 +225,14 @@ async def check_apply(
     backend: Backend, written: Iterable[ConfigEntry], deleted: Iterable[Key], *, datacenter: str
 ) -> dict[str, tuple[str, ...]]:
     """Validate changes that are applied together, as `check_chains` does. Return the notes by resource key."""
-    stored = await stored_entries(backend)
+    stored, written = await stored_entries(backend), tuple(written)
     gone = {(kind, fold(name)) for kind, name in deleted}
     new = await uncovered_entries(backend, gone) | proposed_entries(written, stored)
     gone -= new.keys()
     wanted = {key: entry for key, entry in stored.items() if key not in gone} | new
     stored_rules = (await backend.read(ListIntentions(), ReadOptions())).value
+    if any(entry.is_replicated for entry in stored.values()) or any(rule.is_replicated for rule in stored_rules):
+        await _require_no_weaker(backend, written)
     entries = [key for key in (*gone, *new) if key[0] in _KINDS]
     namespaces = await read_qualified_namespaces(backend)
 

@@ -1,7 +1,8 @@
 """The validating webhook's decision about one custom resource.
 
-It rejects only an object that is invalid on its own and that no other controller serves. A conflict or a missing
-reference depends on the order in which objects are applied, so it causes only a warning.
+It rejects only an object that no other controller serves, and that is invalid on its own or omits a mesh-wide
+restriction of its former version. A conflict or a missing reference depends on the order in which objects are applied,
+so it causes only a warning.
 """
 
 from collections.abc import Callable, Iterator, Sequence
@@ -9,7 +10,7 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from mesh.effective.lifted_restrictions import is_mesh_wide, lifted_by, local_restrictions
+from mesh.effective.lifted_restrictions import is_mesh_wide, lifted_by, local_restrictions, omitted_by
 from mesh.errors import InvalidRequest, MeshError
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.kinds import Json, Key
@@ -97,7 +98,9 @@ def validate(
         return Verdict(warnings=(f"this object is invalid: {verdict.rejection}",))
     if old is not None and read_entry is not None and not verdict.rejection:
         before, after = (wanted_for(kind, version, cluster, own) for version in (old, resource))
-        return Verdict(warnings=(*lifted_warnings(before, after, read_entry), *verdict.warnings))
+        is_shared = _is_shared(kind, resource, cluster, own, config)  # with Istio, by whose rules it may change
+        lifting = lifting_verdict(before, after, read_entry, None if is_shared else request.object)
+        return Verdict(lifting.rejection, (*lifting.warnings, *verdict.warnings))
     return verdict
 
 
@@ -128,7 +131,7 @@ def deletion_warnings(deleted: Wanted | None, read_entry: EntryReader) -> Iterat
     """Yield a warning for each restriction that ends with an object."""
     if not (deleted and deleted.entry and deleted.candidates) or deleted.rejection:
         return
-    yield from lifted_warnings(deleted, None, read_entry)
+    yield from lifting_verdict(deleted, None, read_entry).warnings
     manifest = deleted.candidates[0].manifest
     try:
         shown = local_restrictions(read_entry(manifest, deleted.entry))
@@ -141,10 +144,15 @@ def deletion_warnings(deleted: Wanted | None, read_entry: EntryReader) -> Iterat
     yield from (f"the change removes a restriction of {deleted.origin}: `{text}`" for text in shown)
 
 
-def lifted_warnings(before: Wanted | None, after: Wanted | None, read_entry: EntryReader) -> list[str]:
-    """Return a warning for each mesh-wide restriction that an object's new version lacks."""
+def lifting_verdict(
+    before: Wanted | None, after: Wanted | None, read_entry: EntryReader, written: Json | None = None
+) -> Verdict:
+    """Return the verdict on the mesh-wide restrictions that an object's new version lacks.
+
+    `written` is that version, if it must state each setting that it lifts. Otherwise they only cause warnings.
+    """
     if not (before and before.entry and before.candidates and is_mesh_wide(ConfigEntry(*before.entry))):
-        return []
+        return Verdict()
     try:
         old = read_entry(before.candidates[0].manifest, before.entry)
         new = (
@@ -153,8 +161,10 @@ def lifted_warnings(before: Wanted | None, after: Wanted | None, read_entry: Ent
             else None
         )
     except MeshError:  # an invalid version is never in effect
-        return []
-    return lifted_by(old, new)
+        return Verdict()
+    if new is not None and written is not None and (problem := omitted_by(old, new, written)):
+        return Verdict(problem)
+    return Verdict(warnings=tuple(lifted_by(old, new, are_settings_stated=written is not None)))
 
 
 def _parsed(given: Json | None) -> tuple[CustomKind | None, Resource]:

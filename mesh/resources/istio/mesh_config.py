@@ -109,7 +109,7 @@ _RESTRICTIONS: Final[dict[str, Schema]] = {
         OUTBOUND_POLICY, fields={**OUTBOUND_POLICY.fields, **_rejected("tls", "originate TLS with a DestinationRule")}
     ),
     "localityLbSetting": Fields(
-        _ignored("enabled", _BY_RULE) | _rejected("distribute failover failoverPriority", _BY_RULE)
+        _rejected("enabled", _BY_RULE, True) | _rejected("distribute failover failoverPriority", _BY_RULE)
     ),
     "meshMTLS": Fields(
         {
@@ -154,7 +154,7 @@ MESH_CONFIG: Final = Fields(
         **_rejected("ca caCertificates certificates", _OWN_CA, []),
         **_rejected("configSources", "apply the resources of these sources to Mesh", []),
         **_ignored("connectTimeout tcpKeepalive h2UpgradePolicy", _BY_RULE),
-        **_ignored("zoneAwareLbSetting", "use `localityLbSetting` in a DestinationRule"),
+        **_rejected("zoneAwareLbSetting", "use `localityLbSetting` in a DestinationRule", {}),
         **_ignored("trustDomain trustDomainAliases", "policies match principals by namespace and service account"),
         **_ignored("verifyCertificateAtClient", "certificates are verified unless a DestinationRule turns that off"),
         **_ignored("ingressClass ingressService ingressSelector ingressControllerMode", "use an IngressClass"),

@@ -87,6 +87,10 @@ def test_an_omitted_restriction_is_rejected_and_the_named_value_lifts_it(mesh, s
     if omitting.get("kind") == "PeerAuthentication":
         mesh("apply -f FILE", MESH | {"AllowEnablingPermissiveMutualTLS": True})
     mesh("apply -f FILE", stored)
+    if "Kind" in stored:
+        mesh("config write FILE", stored)
+        with pytest.raises(Refused, match="omits the stored restriction"):
+            mesh("config write FILE", omitting)
     with pytest.raises(Refused, match="omits the stored restriction") as rejection:
         mesh("apply -f FILE", omitting)
     path, value = re.search(r"state `(\S+): (.*)` to lift", str(rejection.value)).groups()
@@ -141,7 +145,7 @@ def test_pruning_keeps_a_restriction_that_a_deletion_ends(world, mesh):
     assert prune(DEFAULTS).is_success
 
 
-def test_config_write_replaces_an_entry_as_in_consul(mesh):
-    mesh("apply -f FILE", MESH | nested("TransparentProxy.MeshDestinationsOnly", value=True))
-    mesh("config write FILE", MESH)
+def test_config_write_lifts_a_restriction_whose_open_value_it_states(mesh):
+    mesh("config write FILE", MESH | nested("TransparentProxy.MeshDestinationsOnly", value=True))
+    mesh("config write FILE", MESH | nested("transparent_proxy.mesh_destinations_only", value=False))
     assert '"MeshDestinationsOnly": false' in mesh("config read -kind mesh -name mesh")

@@ -13,7 +13,7 @@ from mesh.errors import ConfigError, MeshError, Refused
 from mesh.kubernetes.kinds import CONFIG_MAP, Json, Key
 from mesh.kubernetes.resources.cluster import Origin
 from mesh.kubernetes.resources.mesh_settings import KEY, NAME, wanted_settings
-from mesh.kubernetes.resources.validation import Reader, Verdict, Write, lifted_warnings
+from mesh.kubernetes.resources.validation import Reader, Verdict, Write, lifting_verdict
 from mesh.kubernetes.resources.wanted import Candidate, EntryKey, Rejection, Wanted
 from mesh.model.config_entry import ConfigEntry
 from mesh.resources.document import MESH_CONFIG
@@ -47,7 +47,7 @@ def validate_settings(write: Write, namespace: str, read: Reader) -> Verdict:
     if write.object is None:
         old = _replaced(write)
         is_own = old is not None and old.origin.key == Key(namespace, NAME)
-        return Verdict(warnings=tuple(lifted_warnings(old, None, read_entry)) if is_own else ())
+        return lifting_verdict(old, None, read_entry) if is_own else Verdict()
     if write.old_object is not None and write.old_object.get("data") == write.object.get("data"):
         return Verdict()
     try:
@@ -57,7 +57,8 @@ def validate_settings(write: Write, namespace: str, read: Reader) -> Verdict:
         wanted = wanted_settings(found, _parsed(found))
         assert wanted.entry is not None
         notes = read(wanted.candidates[0].manifest, wanted.entry)
-        return Verdict(warnings=(*lifted_warnings(_replaced(write), wanted, read_entry), *notes))
+        lifting = lifting_verdict(_replaced(write), wanted, read_entry, write.object)
+        return Verdict(lifting.rejection, (*lifting.warnings, *notes))
     except (ValueError, msgspec.ValidationError, MeshError) as error:
         return Verdict(str(error))
 

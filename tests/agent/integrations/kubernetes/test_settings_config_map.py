@@ -38,9 +38,16 @@ def test_a_login_in_helm_values_has_its_secret_in_meshs_namespace():
 
 
 @pytest.mark.parametrize("form", ["%s", "meshConfig: {%s}"])
-def test_the_webhook_names_a_restriction_that_an_update_removes(form):
+def test_the_webhook_rejects_an_update_that_omits_a_restriction(form):
     closed = "outboundTrafficPolicy: {mode: REGISTRY_ONLY}"
     lifting = verdict("accessLogFile: /dev/stdout", old=form % closed)
-    assert (lifting.rejection, ["REGISTRY_ONLY" in warning for warning in lifting.warnings]) == ("", [True])
+    assert "state `outboundTrafficPolicy.mode: ALLOW_ANY`" in lifting.rejection
+    assert verdict("outboundTrafficPolicy: {mode: ALLOW_ANY}", old=form % closed) == Verdict()
     assert verdict(f"accessLogFile: /dev/stdout\n{closed}", old=form % closed) == Verdict()
     assert verdict("accessLogFile: /dev/stdout", old="[") == Verdict()
+
+
+def test_a_locality_setting_without_effect_is_rejected():
+    assert verdict("localityLbSetting: {enabled: true}") == Verdict()
+    assert "localityLbSetting.enabled" in verdict("localityLbSetting: {enabled: false}").rejection
+    assert "zoneAwareLbSetting" in verdict("zoneAwareLbSetting: {enabled: true}").rejection

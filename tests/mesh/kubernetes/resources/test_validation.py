@@ -38,10 +38,11 @@ def verdict(new, old=None, cluster=CLUSTER, **settings):
         ("Mesh", "mesh-system/mesh", "{transparentProxy: {meshDestinationsOnly: true}}", "MeshDestinationsOnly"),
     ],
 )
-def test_an_update_is_warned_of_a_mesh_wide_restriction_that_it_removes(kind, name, spec, named):
-    found = verdict(manifest(kind, name, "{}"), manifest(kind, name, spec))
-    lifted = [named in warning for warning in found.warnings if "for the whole mesh" in warning]
-    assert (found.rejection, lifted) == ("", [True] * bool(named))
+def test_an_update_must_state_a_mesh_wide_restriction_that_it_lifts(kind, name, spec, named):
+    rejection = verdict(manifest(kind, name, "{}"), manifest(kind, name, spec)).rejection
+    assert (bool(rejection), named in rejection) == (bool(named), True)
+    stated = spec.replace("REGISTRY_ONLY", "ALLOW_ANY").replace("true", "false")
+    assert not verdict(manifest(kind, name, stated), manifest(kind, name, spec)).rejection
 
 
 @pytest.mark.parametrize(
