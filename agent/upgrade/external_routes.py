@@ -21,7 +21,9 @@ def foreign_rules(cluster: StoredCluster) -> Iterator[Change]:
                 text = f"other namespaces begin to verify the certificate of {host}, despite its insecureSkipVerify"
                 yield Change(kind="denied", subject=str(source), text=text, fix=_MOVE)
             calls = service.host_calls
-            for source in (source for routes in calls.foreign_routes() for source in sources_of(routes)) if calls else ():
+            for source in (
+                (source for routes in calls.foreign_routes() for source in sources_of(routes)) if calls else ()
+            ):
                 text = (
                     f"it routes no calls of other namespaces to {host}, which another namespace defines; those go "
                     "directly to that host, without any gateway or mTLS that this route leads to"

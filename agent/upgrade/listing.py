@@ -62,6 +62,7 @@ _SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
     selection.moving_tags,
     selection.dialed_addresses,
     namespaces.shared_names,
+    namespaces.names_in_dns,
     scrapers.unknown_scrapers,
     last_resorts.unrepeatable_checks,
     last_resorts.labelled_instances,

@@ -3,7 +3,7 @@
 A write replaces a whole object, and some objects hold restrictions beside unrelated settings. A file that only turns on
 tracing would open all external hosts. An apply must therefore state each such setting, with its value or the open one.
 
-A deletion names its object, and gets warnings. So does `PUT /v1/config`: Consul's clients, such as Terraform's provider,
+A deletion names its object, and gets warnings. So does `PUT /v1/config`: Consul's clients, such as Terraform,
 leave out each `false`, so they could never state the open value.
 """
 

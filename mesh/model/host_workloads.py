@@ -203,6 +203,7 @@ class WorkloadStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
     denied_hosts: Annotated[dict[str, str], Meta(description="The addresses of names that it may not call")] = {}
     wildcard_names: Annotated[tuple[str, ...], Meta(description="The names that only `*` allows")] = ()
     learning_names: Annotated[tuple[str, ...], Meta(description="The names that only learning allows")] = ()
+    offered_names: Annotated[tuple[str, ...], Meta(description="The names that only their own labels allow")] = ()
     serving: Annotated[bool, Meta(description="True if its sidecar has all listeners")] = False
     ready: Annotated[bool, Meta(description="True if it is also healthy")] = False
     problems: Annotated[tuple[str, ...], Meta(description="The problems of its enrollment or its sidecar")] = ()

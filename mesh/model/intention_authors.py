@@ -31,9 +31,13 @@ def manifest_author(entry: ConfigEntry) -> str:
     return f"the folder {folder}" if (folder := folder_of(entry)) else "an applied file"
 
 
+def is_offer(rule: Intention) -> bool:
+    """Return whether only the destination's own label allows the call, in any datacenter."""
+    return (rule.description, rule.action) == (LABEL_DESCRIPTION, "allow") and not rule.applied_from
+
+
 def is_only_from_labels(rule: Intention) -> bool:
-    is_marked = (rule.description, rule.action) == (LABEL_DESCRIPTION, "allow")
-    return is_marked and not (rule.applied_from or rule.is_replicated)
+    return is_offer(rule) and not rule.is_replicated
 
 
 def is_automatic(rule: Intention) -> bool:

@@ -223,7 +223,9 @@ class ListScopedEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=Tru
     scope: str
 
 
-class ListOverriddenEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=True, omit_defaults=True):
+class ListOverriddenEntries(
+    ReadQuery[tuple[ConfigEntry, ...]], frozen=True, kw_only=True, tag=True, omit_defaults=True
+):
     """A query for the primary's entries that local ones override, without intentions.
 
     With `proposed`, which are encoded `ENTRIES`, it instead returns those that would lift a restriction of the primary.
@@ -456,7 +458,7 @@ _RESULT_CODECS: dict[type[object], Codec[object]] = {
     GetConfigEntry: Codec(ConfigEntry | None),
     ListConfigEntries: Codec(tuple[ConfigEntry, ...]),
     ListScopedEntries: Codec(tuple[ConfigEntry, ...]),
-    ListOverriddenEntries: ENTRIES,
+    ListOverriddenEntries: Codec(tuple[ConfigEntry, ...]),
     GetCaRoots: Codec(CaRoots),
     GetCaConfig: Codec(CaConfig),
     ListVirtualNetworks: Codec(tuple[str, ...]),

@@ -25,9 +25,8 @@ from mesh.model.destinations import is_local
 from mesh.model.discovered import DISCOVERED_KEY, Address, claim_of, discovered_addresses, is_leaving, is_proven
 from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, TargetConfig
 from mesh.proxyconfig.dialed_chain import dialed_chain
-from mesh.proxyconfig.endpoints import endpoint_id
+from mesh.proxyconfig.endpoints import endpoint_id, namespaces_of
 from mesh.proxyconfig.peer_groups import PeerGroups, TargetEndpoints, with_probe_target
-from mesh.proxyconfig.shared_names import namespaces_of
 from mesh.proxyconfig.upstreams import CallerContext, UpstreamInputs, UpstreamRender
 from mesh.traffic.chain import Chain, without_routes
 from mesh.traffic.effective import Entries

@@ -6,7 +6,7 @@ from functools import lru_cache
 from msgspec.structs import replace
 
 from mesh.errors import ConfigError, InvalidRequest
-from mesh.model.catalog import Service
+from mesh.model.catalog import TERMINATING_KIND, Service
 from mesh.model.check import ServiceHealth
 from mesh.model.envoy_rules import ENVOY_RULES_KEY
 from mesh.model.kubernetes_services import LOCALITY_KEY
@@ -15,6 +15,7 @@ from mesh.model.workload_ports import only_calls
 from mesh.proxy.external_match import is_ip_address
 from mesh.proxy.istio_metrics.edges import naming_tags
 from mesh.proxy.sidecar_config import EndpointConfig
+from mesh.resources.names import DEFAULT_NAMESPACE, SEVERAL_NAMESPACES, meta_namespace, service_namespace
 from mesh.state.filter import Filter
 
 LOOPBACK = "127.0.0.1"
@@ -142,3 +143,19 @@ def ip_address(given: str) -> str | None:
     if given == "localhost":
         return LOOPBACK
     return given if len(given) <= _ADDRESS_CHARACTERS_MAX and _is_ip_address(given) else None
+
+
+def namespaces_of(service: str, rows: Iterable[ServiceHealth]) -> list[str]:
+    """Return the namespaces of a service's instances if there are several, and otherwise none."""
+    metadata = [row.service.meta for row in rows if row.service.kind != TERMINATING_KIND]
+    if service_namespace(service, metadata) != SEVERAL_NAMESPACES:
+        return []
+    return sorted({meta_namespace((meta,)) for meta in metadata})
+
+
+def called_namespace(caller: str, namespaces: Iterable[str]) -> str:
+    """Return the namespace that a caller means by a name that is in several, even if it has no instance there.
+
+    Health does not count, because an outage in `prod` must not send its calls to `dev`.
+    """
+    return caller if caller in namespaces else DEFAULT_NAMESPACE

@@ -19,6 +19,7 @@ from mesh.model.catalog import VIRTUAL_NETWORK, AddressedService, ServiceAddress
 from mesh.model.check import ServiceHealth
 from mesh.model.destinations import is_local, split_label
 from mesh.model.intention import WILDCARD, Intention
+from mesh.model.intention_authors import is_offer
 from mesh.names import fold, is_mesh_name, short_name
 from mesh.resources.names import service_namespace
 
@@ -175,3 +176,13 @@ def wildcard_names(names: Mapping[str, str], rows: Iterable[VirtualIp], named: C
     """Return those of `names` that lead to none of the `named` services, so that only a rule for `*` allows them."""
     chosen = {row.address for row in rows if split_label(fold(row.service))[0] in named}
     return tuple(name for name, address in names.items() if "." not in name and address not in chosen)
+
+
+def offered_names(
+    names: Iterable[str], calls: Sequence[Intention], *, source: str, default_allow: bool
+) -> tuple[str, ...]:
+    """Return those of `names` that only their own services' labels allow. Another tenant may have chosen these."""
+    offered = {fold(rule.destination) for rule in calls if is_offer(rule) and not rule.is_implied}.intersection(names)
+    others = (rule for rule in calls if rule.is_implied or not is_offer(rule))
+    allowed = callable_services(others, source=source, services=offered, default_allow=default_allow) if offered else ()
+    return tuple(sorted(offered.difference(allowed)))

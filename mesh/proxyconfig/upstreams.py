@@ -39,10 +39,12 @@ from mesh.proxy.sidecar_config import (
 from mesh.proxyconfig.distribution import distributed, has_healthy
 from mesh.proxyconfig.endpoints import (
     LOOPBACK,
+    called_namespace,
     endpoint_id,
     endpoint_of,
     ip_address,
     matching_instances,
+    namespaces_of,
     with_last_resorts,
 )
 from mesh.proxyconfig.external import Egress, ExternalHost
@@ -53,7 +55,6 @@ from mesh.proxyconfig.remote_endpoints import RemoteGroup, Remotes
 from mesh.proxyconfig.roles import as_successors, role_of, without_stopped_holders
 from mesh.proxyconfig.server_names import service_server_name
 from mesh.proxyconfig.service_routing import with_service_routing
-from mesh.proxyconfig.shared_names import called_namespace, namespaces_of
 from mesh.proxyconfig.standbys import as_outdated, declares_tcp, with_condition, without_condition
 from mesh.proxyconfig.undeclared_ports import undeclared_target
 from mesh.proxyconfig.unmeshed import are_unmeshed, has_unmeshed, plaintext_endpoints

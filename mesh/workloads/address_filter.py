@@ -4,17 +4,19 @@ systemd filters packets after their redirection, when all of them go to localhos
 the same filter to the dialed address.
 """
 
-from collections.abc import Iterable, Iterator
-from ipaddress import IPv4Network, IPv6Network, collapse_addresses, ip_address, ip_network
-from typing import Final
+from collections.abc import Iterable, Iterator, Sequence
+from ipaddress import collapse_addresses, ip_address, ip_network
+from typing import Any, Final
 
 _SIDECAR: Final = ip_address("127.0.0.1")
 
 
-def filtered_networks(denied: Iterable[str], allowed: Iterable[str]) -> tuple[str, ...]:
+def filtered_networks(denied: Sequence[str], allowed: Sequence[str]) -> tuple[str, ...]:
     """Return the disjoint networks that are denied and not allowed."""
-    closed, opened = ([ip_network(text, strict=False) for text in texts] for texts in (denied, allowed))
-    return (*_difference(IPv4Network, closed, opened), *_difference(IPv6Network, closed, opened))
+    return (
+        *_difference([text for text in denied if ":" not in text], allowed),
+        *_difference([text for text in denied if ":" in text], allowed),
+    )
 
 
 def blocks_sidecar(networks: Iterable[str]) -> bool:
@@ -22,15 +24,14 @@ def blocks_sidecar(networks: Iterable[str]) -> bool:
     return any(_SIDECAR in ip_network(network) for network in networks)
 
 
-def _difference[NetworkT: (IPv4Network, IPv6Network)](
-    family: type[NetworkT], closed: Iterable[object], opened: Iterable[object]
-) -> Iterator[str]:
-    rest = [*collapse_addresses(network for network in closed if isinstance(network, family))]
-    for exception in (network for network in opened if isinstance(network, family)):
-        rest = [
-            part
-            for network in rest
-            if not network.subnet_of(exception)
-            for part in (network.address_exclude(exception) if exception.subnet_of(network) else (network,))
-        ]
+def _difference(denied: Iterable[str], allowed: Iterable[str]) -> Iterator[str]:
+    """Subtract networks from those of one family. typeshed cannot express that two networks have the same family."""
+    rest: list[Any] = [ip_network(text, strict=False) for text in denied]
+    rest = [*collapse_addresses(rest)]
+    for exception in (ip_network(text, strict=False) for text in allowed):
+        of_family = (network for network in rest if network.version == exception.version)
+        overlapping = [network for network in of_family if network.overlaps(exception)]
+        wider = (network for network in overlapping if network.prefixlen < exception.prefixlen)
+        rest = [network for network in rest if network not in overlapping]
+        rest += (part for network in wider for part in network.address_exclude(exception))
     return map(str, sorted(rest))

@@ -136,9 +136,10 @@ def test_the_sidecar_gets_only_the_connections_that_a_units_address_filter_allow
             load(own, table_script("test", egress_chains([caller], ())))
             with own.connect(allowed, 80):
                 sidecar.accept()[0].close()
-            with socket_on(own, denied, socket.SOCK_STREAM) as client, pytest.raises(TimeoutError):
+            with socket_on(own, denied, socket.SOCK_STREAM) as client:
                 client.settimeout(0.2)
-                client.connect((denied, 80))
+                with pytest.raises(TimeoutError):
+                    client.connect((denied, 80))
 
 
 async def test_rejected_destinations_are_reported_and_count_as_no_change_of_the_rules(tmp_path):

@@ -211,8 +211,7 @@ def test_appending_to_the_stored_settings_keeps_them_or_is_rejected(mesh):
 def test_a_config_entry_names_the_restriction_that_it_had(mesh):
     closed = {"Kind": "mesh", "TransparentProxy": {"MeshDestinationsOnly": True}}
     mesh("config", "write", "-", stdin=json.dumps(closed))
-    printed = mesh("config", "write", "-", stdin=json.dumps({"Kind": "mesh"})).stderr
-    mesh("config", "delete", "-kind", "mesh", "-name", "mesh")
+    printed = mesh("config", "delete", "-kind", "mesh", "-name", "mesh").stderr
     assert "MeshDestinationsOnly: true" in printed
 
 

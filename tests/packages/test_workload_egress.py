@@ -289,3 +289,12 @@ def test_an_application_keeps_its_own_tls_to_a_host_with_tls_origination(host):
     finally:
         host.require("systemctl start mesh")
         host.eventually("mesh delete -f rules.yaml && docker rm -f encrypting-web")
+
+
+def test_a_deny_and_a_units_own_address_filter_both_apply(host):
+    entries = (service_entry(name, "TLS", 443) for name in ("www.example", "git.example"))
+    write(host, "entries.yaml", "\n---\n".join(map(json.dumps, entries)))
+    host.require("mesh apply -f entries.yaml && mesh intention create -deny filtered git.example")
+    run = unit(host, "filtered", f"User=nobody\nIPAddressDeny=any\nIPAddressAllow=localhost {ADDRESS} {OTHER_ADDRESS}")
+    expect(run, [BARE], [f"{CURL} https://git.example", f"{IPV6} -m 3"])
+    host.require("mesh delete -f entries.yaml && mesh intention delete filtered git.example")

@@ -123,7 +123,8 @@ class CallerView:
         self.config = render(facts(service=service, config=inputs.chains.config, calls=self.intentions)).config
 
     async def load(self):
-        names, self.warnings = await self._resolver.yield_to_dns(self.sidecar.host_names, self.sidecar.learning_names)
+        yielding = self.sidecar.learning_names, self.sidecar.offered_names
+        names, self.warnings = await self._resolver.yield_to_dns(self.sidecar.host_names, *yielding)
         _, pinned = add_names("".join(f"{address} {name}\n" for name, address in self.dns.hosts.items()), names)
         self.mesh_names = {name: names[name] for name in names.keys() - pinned}
         self.receivers = {

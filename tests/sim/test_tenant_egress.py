@@ -15,6 +15,7 @@ from agent.cli.service_mesh import egress_rules
 from agent.integrations.workloads.unused_names import UnusedNames
 from agent.system.net import dns_client
 from mesh.errors import MeshError
+from mesh.model.intention_authors import is_offer
 from mesh.proxyconfig.external import Egress, ExternalHost
 from mesh.resources import mesh_wide
 from mesh.resources.istio import egress_allowlist, service_entry
@@ -77,7 +78,8 @@ async def violations(nursery, seed, seen):
             checks = [("mesh calls", view.mesh_names == before[caller].mesh_names)]
             if not used:
                 checks.append(("label" if has_label else "bystander", view.config == before[caller].config))
-            allowed = {rule.destination.lower() for rule in view.intentions if rule.action == "allow"}
+            of_operators = [rule for rule in view.intentions if not is_offer(rule)]
+            allowed = {rule.destination.lower() for rule in of_operators if rule.action == "allow"}
             for (name, port), receiver in view.receivers.items():
                 if name in allowed:  # the exception "New names"
                     continue

@@ -81,7 +81,7 @@ def write(*, file: str, cas: bool, modify_index: int, **_: object) -> None:
 def _require_stated_restrictions(api: Api, entry: ConfigEntry, body: dict[str, Json]) -> None:
     """Fail if a mesh-wide entry omits a stored restriction. Consul's API would replace the entry regardless."""
     if stored := api.get_or_none(f"/v1/config/{entry.kind}/{entry.name}"):
-        before = ConfigEntry(entry.kind, entry.name, cast(dict[str, Json], stored))
+        before = ConfigEntry(entry.kind, entry.name, cast(dict[str, object], stored))
         if problem := omitted_by(before, entry, body):
             api.fail(problem)
 

@@ -196,7 +196,8 @@ async def uncovered_entries(backend: Backend, deleted: Set[Key]) -> dict[Key, Co
 async def _require_no_weaker(backend: Backend, written: Iterable[ConfigEntry]) -> None:
     """Raise Refused if the servers of a secondary datacenter would, so that a dry run shows it too."""
     for batch in batched(filter(may_lift_restrictions, written), _PROPOSED_MAX, strict=False):
-        for entry in (await backend.read(ListOverriddenEntries(ENTRIES.encode(batch)), ReadOptions())).value:
+        query = ListOverriddenEntries(proposed=ENTRIES.encode(batch))
+        for entry in (await backend.read(query, ReadOptions())).value:
             if reason := entry.meta.get(OVERRULED_KEY):
                 raise Refused(reason)
 

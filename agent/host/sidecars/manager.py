@@ -289,6 +289,10 @@ class SidecarManager:
         """Return the names that only learning lets a workload call."""
         return self._sidecars[proxy_id].learning_names if proxy_id in self._sidecars else ()
 
+    def offered_names(self, proxy_id: str) -> tuple[str, ...]:
+        """Return the names that only their own services' labels let a workload call."""
+        return self._sidecars[proxy_id].offered_names if proxy_id in self._sidecars else ()
+
     def wildcard_names(self, proxy_id: str) -> tuple[str, ...]:
         """Return the names that only a rule for `*`, or the default policy, lets a workload call."""
         return self._sidecars[proxy_id].wildcard_names if proxy_id in self._sidecars else ()

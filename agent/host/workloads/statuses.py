@@ -107,6 +107,7 @@ class Statuses:
             denied_hosts=sidecars.denied_names(proxy_id),
             virtual_network=sidecars.addresses.network,
             learning_names=sidecars.learning_names(proxy_id),
+            offered_names=sidecars.offered_names(proxy_id),
             wildcard_names=sidecars.wildcard_names(proxy_id),
             unavailable=unavailable_ports(config, addresses, reached) if config and hosts else (),
             delayed=holds.delayed_ports(workload_id, config, addresses, near, now) if config else (),

@@ -59,9 +59,10 @@ class NameKeeper:
         if status is not None and status.hosts is not None:
             names = near.host_names(record.id, record.labels.service, status.hosts, self._agent.addresses)
             conflicts, resolver = self._conflicts(record, near, status.hosts, names), self._agent.unused_names
-            learning = (near.unheld(record.id, names).keys() - near.upstreams(record.id)) & {*status.learning_names}
+            unchosen = near.unheld(record.id, names).keys() - near.upstreams(record.id)
+            learning, offered = unchosen & {*status.learning_names}, unchosen & {*status.offered_names}
             resolver = resolver.seen_with(record.upstream_dns) if record.upstream_dns else resolver
-            names, in_dns = await resolver.yield_to_dns(names, learning)
+            names, in_dns = await resolver.yield_to_dns(names, learning, offered)
             container.conflicts = (*conflicts, *in_dns)
             if (network := self._agent.virtual_network) != container.virtual_network:
                 await container.set_rules(network)

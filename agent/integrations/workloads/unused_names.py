@@ -2,6 +2,7 @@
 
 Such an entry lets the sidecar report the denied call, or learn it. It must not hide a host of the same name, such as
 one in a search domain, because a new service would then cut or receive calls that never concerned the mesh.
+The same holds for a service that learns its callers, or that only its own label opens to the workload.
 """
 
 import math
@@ -111,12 +112,16 @@ class UnusedNames:
                 await self._idle.wait()
 
     async def yield_to_dns(
-        self, names: Mapping[str, str], learning: Collection[str]
+        self, names: Mapping[str, str], learning: Collection[str], offered: Collection[str] = ()
     ) -> tuple[dict[str, str], tuple[str, ...]]:
-        """Return the entries without the `learning` names that DNS has or may have, and the warnings about those."""
+        """Return the entries without the `learning` names that DNS has or may have, and the warnings about those.
+
+        An `offered` name is left out only if DNS has it, so that calls in the mesh do not depend on DNS.
+        """
         tested = {name: names[name] for name in learning if name in names}
-        await self.settle(tested, _LEARNING_SETTLE_S)
+        await self.settle(tested | {name: names[name] for name in offered if name in names}, _LEARNING_SETTLE_S)
         withheld = tested.keys() - self.among(tested).keys()
+        withheld |= {name for name in offered if name in names and self._is_unused.get(name) is False}
         warnings = conflict_warnings(withheld & self._is_unused.keys(), "a host in DNS")
         if unknown := withheld - self._is_unused.keys():
             warnings += (

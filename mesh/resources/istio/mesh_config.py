@@ -109,7 +109,7 @@ _RESTRICTIONS: Final[dict[str, Schema]] = {
         OUTBOUND_POLICY, fields={**OUTBOUND_POLICY.fields, **_rejected("tls", "originate TLS with a DestinationRule")}
     ),
     "localityLbSetting": Fields(
-        _rejected("enabled", _BY_RULE, True) | _rejected("distribute failover failoverPriority", _BY_RULE)
+        {"enabled": Unsupported(_BY_RULE, (True,))} | _rejected("distribute failover failoverPriority", _BY_RULE)
     ),
     "meshMTLS": Fields(
         {

@@ -571,7 +571,9 @@ class Units:
             unit.host_address = latest.host_address or unit.host_address
             if latest.hosts is None:
                 return
-            names, unit.dns_warnings = await resolver.yield_to_dns(latest.hosts, latest.learning_names)
+            names, unit.dns_warnings = await resolver.yield_to_dns(
+                latest.hosts, latest.learning_names, latest.offered_names
+            )
             status = self._agent.statuses.get(unit.id)
             if status and status.hosts == latest.hosts:  # otherwise they have changed during a look-up
                 unit.has_own_intention = any("." not in name for name in names.keys() - status.wildcard_names)

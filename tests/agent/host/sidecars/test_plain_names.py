@@ -11,6 +11,7 @@ from mesh.model.catalog import Node, ServiceAddress, TransparentProxy
 from mesh.model.command import Deregister, IntentionUpsert, Register, VirtualIpsBegin
 from mesh.model.host_workloads import KIND_KEY
 from mesh.model.intention import Intention
+from mesh.model.intention_authors import label_intention
 from mesh.proxy.resources import listeners
 from mesh.proxy.sidecar_config import ListenerKey
 from mesh.proxyconfig.plain_names import name_address
@@ -122,6 +123,17 @@ async def test_the_names_that_only_a_wildcard_allows_are_marked(autojump_clock, 
         await allow(cluster, "redis")
         await settle(5)
         assert agent.manager.wildcard_names("web-sidecar-proxy") == ()
+
+
+async def test_the_names_that_only_their_own_label_allows_are_marked(autojump_clock, cluster):
+    await register(cluster, proxy_of("git"))
+    await cluster.apply(IntentionUpsert(label_intention("*", "git", 0)))
+    async with web(cluster) as agent:
+        assert "git" in await destinations(agent)
+        assert agent.manager.offered_names("web-sidecar-proxy") == ("git",)
+        await allow(cluster, "git")
+        await settle(5)
+        assert agent.manager.offered_names("web-sidecar-proxy") == ()
 
 
 async def test_the_first_of_two_names_with_one_hash_keeps_its_address_after_a_restart(

@@ -129,3 +129,11 @@ def test_only_the_engines_settings_count(tmp_path):
     resolv.write_text("nameserver 203.0.113.1\nsearch edited.test\n")
     edited = upstream_dns(resolv, ["192.0.2.53"], ["a.test"])
     assert (edited.servers, edited.search) == (upstream.servers, upstream.search)
+
+
+async def test_an_offered_name_yields_to_a_host_in_dns_but_not_to_an_outage(autojump_clock, nursery, zone):
+    zone.update({"db.a.test": SERVFAIL, "git.b.test": "192.0.2.1"})
+    names = dict.fromkeys(("api", "db", "git"), "248.0.0.1")
+    kept, (conflict,) = await UnusedNames(nursery).seen_with(DNS).yield_to_dns(names, [], ["git", "db"])
+    assert list(kept) == ["api", "db"]
+    assert "git go to a host in DNS" in conflict
