@@ -753,16 +753,10 @@ HOST_RULE_OVERRIDDEN = _CONFIGURATION.kind(
 HOST_TLS_KEPT = _CONFIGURATION.kind(
     "host-tls-kept", "An overridden `DestinationRule` still decides the TLS to an external host.", "warning"
 )
-HOST_UNVERIFIED = _CONFIGURATION.kind(
-    "host-unverified", "A namespace turns off certificate verification for other namespaces' calls.", "warning"
-)
 HOST_ROUTE_IGNORED = _CONFIGURATION.kind(
     "host-route-ignored",
-    "A route for an external host is ignored, because it could remove TLS or divert calls.",
+    "A route for an external host is ignored, because it is another team's or could remove TLS.",
     "warning",
-)
-HOST_ROUTED_BY_TEAM = _CONFIGURATION.kind(
-    "host-routed-by-team", "A namespace routes the calls of others to an external host of the operator.", "warning"
 )
 HIDDEN_INTENTION = _CONFIGURATION.kind("hidden-intention", "Another intention always takes precedence.", "warning")
 UNKNOWN_CLUSTER = _CONFIGURATION.kind("unknown-cluster", "A named datacenter or peer is not known.", "warning")

@@ -47,6 +47,7 @@ from mesh.proxyconfig.plain_names import (
     host_names,
     name_address,
     namespace_in,
+    offered_names,
     remote_choice,
     wildcard_names,
     with_name_addresses,
@@ -98,6 +99,7 @@ class Sidecar:
     has_users: bool = False  # an intention admits users
     wildcard_names: tuple[str, ...] = ()
     learning_names: tuple[str, ...] = ()  # those of `host_names` that it has only during learning
+    offered_names: tuple[str, ...] = ()  # those that only their own services' labels allow
     denied: tuple[tuple[str, str], ...] = ()
     denied_names: tuple[tuple[str, str], ...] = ()
     neighbours: tuple[Neighbour, ...] = ()
@@ -380,6 +382,8 @@ def _with_names(sidecar: Sidecar, rows: Sequence[VirtualIp], cluster: ClusterInp
     source = sidecar.proxy.destination_service_name
     named = {fold(one.destination) for one in cluster.value(calls_of(source), ()) if fold(one.source) == fold(source)}
     names = host_names(rows, {fold(source)} - named)
+    offered = offered_names(names, cluster.value(calls_of(source), ()), source=source, default_allow=host.default_allow)
+    sidecar = replace(sidecar, offered_names=offered)
     if periods_of(cluster.chains.config.entries.get(CLUSTER_DEFAULTS)):
         allowed = _virtual_ips(
             sidecar.service, sidecar.proxy, cluster, default_allow=host.default_allow, with_learning=False

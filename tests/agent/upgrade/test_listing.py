@@ -23,6 +23,7 @@ RECORDED = {
     ("setting", "login provider sso"),
     ("unknown", "scrapes and health checks of rates"),
     ("unknown", "scrapes and health checks of taxes"),
+    ("unknown", "the name blog-web"),
 }
 
 
