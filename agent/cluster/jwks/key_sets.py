@@ -32,6 +32,7 @@ _LOG = logging.getLogger("mesh.jwks")
 FILE = "issuer-keys.json"
 KEPT_MAX = 200  # key sets stored on disk; only unused ones are evicted
 HURRIED_S = 10.0  # minimum interval between early refreshes, which any caller can trigger with an unknown key ID
+FIRST_FETCH_S = 5.0  # the longest that a proxy keeps its former rules for the keys of a new issuer
 _KEY = b"issuer keys"
 _KEY_SETS: Codec[tuple[tuple[KeySource, str], ...]] = Codec(tuple[tuple[KeySource, str], ...])
 
@@ -106,6 +107,7 @@ class KeySets:
         self._path = None if data_dir is None else data_dir / FILE
         self._keys: dict[KeySource, str] = {}
         self._problems: dict[KeySource, str] = {}
+        self._overdue: set[KeySource] = set()  # their first fetch has taken over FIRST_FETCH_S
         self._followed: dict[KeySource, trio.CancelScope] = {}
         self._by_user: dict[str, frozenset[KeySource]] = {}
         self._wanted: frozenset[KeySource] = frozenset()
@@ -147,6 +149,22 @@ class KeySets:
         """True while the first fetch of some key set is in flight."""
         return any(not self.keys(source) and source not in self._problems for source in self._wanted)
 
+    def is_awaited(self, source: KeySource) -> bool:
+        """Return whether the first fetch has neither ended nor become overdue. Subscribers are notified of the end."""
+        return not (self.keys(source) or source in self._problems or source in self._overdue)
+
+    def held_since(
+        self, sources: Sequence[KeySource], former: Sequence[KeySource], since: float | None
+    ) -> float | None:
+        """Return since when a proxy keeps its former rules, or None if it must apply those that need `sources`.
+
+        Without keys, the new rules would reject valid JWTs. `former` and `since` are those of the previous call.
+        """
+        if not any(self.is_awaited(source) and (since is not None or source not in former) for source in sources):
+            return None
+        now = trio.current_time()
+        return now if since is None else since if now - since < FIRST_FETCH_S else None
+
     def statistics(self) -> dict[str, str]:
         """Return the number of sources whose last fetch failed, and one of the errors."""
         return {"failing": str(len(self._problems)), "last_error": min(self._problems.values(), default="")}
@@ -178,6 +196,7 @@ class KeySets:
                 for source in self._followed.keys() - self._wanted:
                     self._followed.pop(source).cancel()
                     self._problems.pop(source, None)
+                    self._overdue.discard(source)
                 for source in self._wanted - self._followed.keys():
                     self._followed[source] = trio.CancelScope()
                     nursery.start_soon(self._follow, source, self._followed[source])
@@ -185,22 +204,30 @@ class KeySets:
                 self._changed = trio.Event()
 
     async def _follow(self, source: KeySource, scope: trio.CancelScope) -> None:
-        backoff = Backoff(source.retry_s, source.retry_max_s, self._rng)
         with scope:
-            while True:
-                requested_at = trio.current_time()
-                try:
-                    origin, keys = await self._fetch(source)
-                except Unreachable as error:
-                    self._record_failure(source, str(error))
-                    pause_s = backoff.fail()
-                else:
-                    backoff.reset()
-                    await self._store_keys(source, origin, keys)
-                    pause_s = with_jitter(source.refresh_s, self._rng)
-                with trio.move_on_after(pause_s):
-                    await self._hurried.wait()
-                    await trio.sleep_until(requested_at + HURRIED_S)
+            async with trio.open_nursery() as nursery:
+                nursery.start_soon(self._refresh, source)
+                await trio.sleep(FIRST_FETCH_S)
+                if self.is_awaited(source):
+                    self._overdue.add(source)
+                    self._subscribers.tell(source)
+
+    async def _refresh(self, source: KeySource) -> None:
+        backoff = Backoff(source.retry_s, source.retry_max_s, self._rng)
+        while True:
+            requested_at = trio.current_time()
+            try:
+                origin, keys = await self._fetch(source)
+            except Unreachable as error:
+                self._record_failure(source, str(error))
+                pause_s = backoff.fail()
+            else:
+                backoff.reset()
+                await self._store_keys(source, origin, keys)
+                pause_s = with_jitter(source.refresh_s, self._rng)
+            with trio.move_on_after(pause_s):
+                await self._hurried.wait()
+                await trio.sleep_until(requested_at + HURRIED_S)
 
     async def _fetch(self, source: KeySource) -> tuple[KeySource, str]:
         """Return the source under which to cache a JWKS, and the JWKS. A failure has the reason of the mesh's path."""
@@ -221,8 +248,10 @@ class KeySets:
 
     def _record_failure(self, source: KeySource, reason: str) -> None:
         if self._problems.get(source) != reason:
-            self._problems[source] = reason
+            was_awaited, self._problems[source] = self.is_awaited(source), reason
             _LOG.warning("%s", self.problem(source))
+            if was_awaited:
+                self._subscribers.tell(source)
 
     async def _store_keys(self, source: KeySource, origin: KeySource, keys: str) -> None:
         if self._problems.pop(source, None) is not None:
