@@ -11,7 +11,7 @@ from mesh.findings.finding import Finding, received_finding
 from mesh.findings.objects import ObjectRef, entry_ref
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Pod
-from mesh.kubernetes.resources.cluster import Cluster, Origin
+from mesh.kubernetes.resources.cluster import Cluster, Origin, objects_at, values_at
 from mesh.kubernetes.resources.pod_findings import Surroundings, pod_findings, unmeshed_selection
 from mesh.kubernetes.resources.redaction import Redactor
 from mesh.kubernetes.resources.wanted import Wanted
@@ -77,9 +77,17 @@ def findings_by_origin(
             known := unmeshed_selection(wanted, near, near_pods)
         ):
             findings = (known if finding.code == known.code else finding for finding in findings)
+            if _only_permits_plaintext(wanted):  # so do pods outside the mesh, as at the start of a migration
+                findings = (finding for finding in findings if finding.code != known.code)
         shown = {finding.text: finding for finding in findings}
         found[wanted.origin] = (*pod_findings(wanted, near, near_pods), *shown.values())
     return found
+
+
+def _only_permits_plaintext(wanted: Wanted) -> bool:
+    spec = wanted.candidates[0].manifest["spec"]
+    settings = [spec.get("mtls"), *(port for ports in objects_at(spec, "portLevelMtls") for port in ports.values())]
+    return wanted.origin.kind == "PeerAuthentication" and "STRICT" not in values_at(settings, "mode")
 
 
 def _names_idle_account(row: Analyzed, cluster: Cluster) -> bool:

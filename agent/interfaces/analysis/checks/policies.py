@@ -451,7 +451,11 @@ def _check_protocols(own: WorkloadPolicies, selected: Sequence[Workload], worklo
         text = f"the protocol of {list_names(closed)} is not http, so {effect}"
         advice = "set Protocol to http in the service-defaults, or narrow the selector"
         if all(one.is_pod for one in opaque):
-            advice = "set appProtocol: http on the Service's port if it serves HTTP, or else narrow the resource"
+            by_rule = "" if own.authentications else "list the HTTP ports in `ports` of each rule's operation, or "
+            advice = (
+                f"set appProtocol: http on the Service's port if it serves HTTP. Otherwise {by_rule}"
+                "give the resource a selector that matches only pods that serve HTTP"
+            )
         yield kinds.NEEDS_HTTP, text, advice
     first = next(iter(inspected), None)
     rules = alone.workload(first.service, first.labels).rules((), port=first.port, default_allow=True) if first else ()

@@ -262,6 +262,15 @@ async def test_rules_for_pods_outside_the_mesh_are_reported_with_the_place_of_th
     assert all("not enforced" in text and "pod template" in text for text in found.values())
 
 
+@pytest.mark.parametrize(("ports", "is_reported"), [("", False), (", portLevelMtls: {'8080': {mode: STRICT}}", True)])
+async def test_permissive_mtls_may_precede_the_label_of_a_migration(api, ports, is_reported):
+    await api.backend.apply(FormatsBegin(LEVEL))
+    await api.backend.apply(Register(catalog.Node("n1", "10.0.0.1"), service=UNMESHED))
+    await api.put("/v1/config", {"Kind": "mesh", "AllowEnablingPermissiveMutualTLS": True})
+    permissive = "PeerAuthentication", "shop/web", f"{{{WEB}, mtls: {{mode: PERMISSIVE}}{ports}}}"
+    assert ("not enforced" in str(await findings(api, [permissive], "text", pod(LABELS)))) == is_reported
+
+
 @pytest.mark.parametrize(
     ("rule", "default_allow", "codes"),
     [
