@@ -10,6 +10,7 @@ from agent.interfaces.analysis.admission import Admission
 from agent.interfaces.analysis.arrivals import Intentions
 from agent.interfaces.analysis.caller import Caller
 from agent.interfaces.analysis.located import Located
+from mesh.kubernetes.intention_gaps import is_pod_sidecar
 from mesh.model.catalog import VirtualIp
 from mesh.model.destinations import is_local
 from mesh.model.query import ReadOptions
@@ -33,6 +34,8 @@ async def is_unserved(
     declared = {fold(upstream.destination_name) for proxy in caller.proxies for upstream in proxy.upstreams}
     if not caller.is_transparent or not is_local(name) or fold(name) in declared:
         return False
+    if any(is_pod_sidecar(row.service) for row in located.instances.get(name, ())):
+        return False  # the name may resolve to a pod's address, which any of the pod's services can serve
     if (rules := await intentions.of(name)) is None:
         return False
     rows = tuple(
