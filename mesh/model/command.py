@@ -294,11 +294,12 @@ class AclSet(msgspec.Struct, frozen=True, tag=True):
     """A command to create or replace an ACL object, such as a policy, role or token.
 
     Policy names and role names must be unique. For a token, `life_s` is the lifetime in seconds, from which the leader
-    computes the token's timestamps with its own clock.
+    computes the token's timestamps with its own clock. If `cas_index` is set, the object must have that modify index.
     """
 
     row: AclRow
     life_s: float = 0.0  # never written to the log
+    cas_index: int | None = None
 
 
 class AclDelete(msgspec.Struct, frozen=True, tag=True):

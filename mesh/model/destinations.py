@@ -30,8 +30,15 @@ def split_label(label: str) -> tuple[str, Origin]:
     return name, Origin(peer=where.removeprefix(PEER_PREFIX)) if where.startswith(PEER_PREFIX) else Origin(where)
 
 
+def stray_space_problem(name: str) -> str:
+    """Return an error message if a name begins or ends with whitespace, or else ""."""
+    return f"the name {name[:256]!r} begins or ends with a space; remove it" if name != name.strip() else ""
+
+
 def intention_name_problem(name: str) -> str:
-    """Return an error message if an intention names a service by a remote label, which matches no call, or else ""."""
+    """Return an error message if a name in an intention can match no call, such as a remote label, or else ""."""
+    if problem := stray_space_problem(name):
+        return problem
     service, origin = split_label(name)
     if origin.peer:
         return (

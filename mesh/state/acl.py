@@ -66,7 +66,10 @@ class AclTable:
         """
         is_token = is_new = False
         match command:
-            case AclSet(row):
+            case AclSet(row, cas_index=cas_index):
+                old = self.rows.get(key_of(row))
+                if cas_index not in (None, old.modify_index if old else 0):
+                    return False
                 is_token, is_new = isinstance(row, AclToken), key_of(row) not in self.rows
                 self._put(row, index)
             case AclDelete(kind, keys):

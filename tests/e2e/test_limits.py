@@ -134,13 +134,13 @@ REJECTED = {
     "template variables": ("POST", "/v1/query", template(service="${name.full}" * 65), 400, f"of {VARIABLES_MAX}"),
     "ACL rules": (
         "PUT", "/v1/acl/policy", {"Name": "p", "Rules": 'key "a" { policy = "read" }\n' * (RULES_MAX + 1)},
-        500, f"limit of {RULES_MAX} rules",
+        400, f"limit of {RULES_MAX} rules",
     ),
     "JSON": ("POST", "/v1/acl/login", [1] * DOCUMENT_VALUES_MAX, 400, f"more than {DOCUMENT_VALUES_MAX} values"),
-    "failover": ("PUT", "/v1/config", FAILOVER, 500, "65 targets, more than the limit of 64"),
+    "failover": ("PUT", "/v1/config", FAILOVER, 400, "65 targets, more than the limit of 64"),
     "overrides": (
         "PUT", "/v1/config", {"Kind": "service-defaults", "Name": "web", "UpstreamConfig": OVERRIDES},
-        500, "limit of 1000",
+        400, "limit of 1000",
     ),
     "splitters of splitters": ("POST", "/v1/resources/analysis", joined(*DOUBLING), 400, "limit of 5000"),
     "routes to a splitter": (
@@ -169,7 +169,7 @@ def test_expensive_input_is_rejected_with_its_limit(agent, name):
 def test_a_change_to_a_stored_routers_destination_cannot_multiply_its_routes(agent):
     assert send(agent, "PUT", "/v1/config", router("front", ["back"] * 60))[0] == 200
     status, text = send(agent, "PUT", "/v1/config", splitter("back", names("end", 100)))
-    assert (status, text.partition(",")[0]) == (500, 'discovery chain "front" would have 6001 destinations')
+    assert (status, text.partition(",")[0]) == (400, 'discovery chain "front" would have 6001 destinations')
     assert send(agent, "PUT", "/v1/config", splitter("back", names("end", 2)))[0] == 200
 
 

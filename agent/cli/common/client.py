@@ -333,7 +333,7 @@ class Api:
         elif hint:
             response = response.removesuffix(".")
         # As in Consul, 500 is also the status of a request that the agent declines on purpose.
-        verb = "reports" if error.status == 500 else f"answered {error.status}"
+        verb = "reports" if error.status in (400, 500) else f"answered {error.status}"
         text = f"the agent at {self._shown} {verb}: {response}{hint}"
         return ErrorResponse(text, error.status, error.body, code, error.position)
 

@@ -12,11 +12,12 @@ from agent.common.definitions.entry_normal import normalize
 from agent.common.definitions.entry_schemas import KIND_CLASSES, Always, EntrySchema, KeepZero, Named, Object, schema_of
 from agent.common.parsing.notices import collect_warnings, is_lenient, notice, reject_or_warn
 from agent.common.parsing.strict_json import MalformedJson
-from mesh.errors import Code, ConfigError, InvalidRequest, Refused, path_in
+from mesh.errors import Code, ConfigError, InvalidRequest, Located, Refused, path_in
 from mesh.filters.ext_authz.consul import check_extensions
 from mesh.gateways.consul.validation import gateway_entry_problems
 from mesh.jwt.keys import read_keys
 from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
+from mesh.model.destinations import stray_space_problem
 from mesh.model.pattern_budget import charge_patterns_in, limited_patterns
 from mesh.resources.token_providers import JWT_PROVIDER, jwt_provider
 from mesh.state.filter import FAILED, FieldTree, Filter
@@ -39,6 +40,7 @@ SUBSET_FIELDS: FieldTree = {
 }  # fmt: skip
 _COMMON: Object = {"Name": "text", "Meta": "text_map"}
 _STORE_FIELDS = frozenset(("Kind", "kind", "Hash", "CreateIndex", "ModifyIndex"))  # echoed from reads
+_NAME_FIELDS = frozenset(("Name", "Service", "ServiceSubset", "DefaultSubset", "Peer", "Datacenter", "SectionName"))
 # The JSON schema of each leaf type.
 _LEAVES: Mapping[str, Schema] = {
     "text": {"type": "string"},
@@ -92,13 +94,33 @@ def checked_config_entry(body: object) -> ConfigEntry:
             check_entry(entry, _check_filter)
         check_certificate(entry)
         check_extensions(entry)
-        for problem in (*long_lists(entry), *not_followed(entry), *gateway_entry_problems(entry)):
+        spaces = _stray_spaces({**_COMMON, **schema_of(KIND_CLASSES[entry.kind])}, {"Name": entry.name, **entry.body})
+        for problem in (*long_lists(entry), *spaces, *not_followed(entry), *gateway_entry_problems(entry)):
             reject_or_warn(_refused(entry, problem))
         for text in (*without_effect(entry), *envoy_notices(entry), *_jwt_provider_warnings(entry)):
             notice(text)
     except ConfigError as error:
         raise _refused(entry, error) from error
     return entry
+
+
+def _stray_spaces(schema: EntrySchema, value: object, path: str = "") -> Iterator[str]:
+    """Yield an error for each name with a space at either end. It looks like another name, but does not match it."""
+    if isinstance(schema, Always | KeepZero):
+        yield from _stray_spaces(schema.shape, value, path)
+    elif isinstance(schema, list) and isinstance(value, list):
+        for position, item in enumerate(value):
+            yield from _stray_spaces(schema[0], item, f"{path}[{position}]")
+    elif isinstance(schema, Named) and isinstance(value, dict):
+        for key, item in value.items():
+            yield from _stray_spaces(schema.value, item, f"{path}[{key}]")
+    elif isinstance(schema, Mapping) and isinstance(value, dict):
+        for field, item in value.items():
+            inner = f"{path}.{field}".removeprefix(".")
+            if field not in _NAME_FIELDS or not isinstance(item, str):
+                yield from _stray_spaces(schema.get(field, "any"), item, inner)
+            elif problem := stray_space_problem(item):
+                yield Located(f"{inner}: {problem}", inner)
 
 
 def _refused(entry: ConfigEntry, problem: object) -> Refused:

@@ -1,4 +1,4 @@
-"""Parsing of multi-document YAML and JSON manifests into resources and config entries.
+"""Parsing of multi-document YAML and JSON manifests into resources and config entries, and of a config entry in HCL.
 
 All errors are collected in one pass, each with its line and column.
 """
@@ -11,7 +11,7 @@ from typing import TYPE_CHECKING, Any, cast
 
 import msgspec
 
-from agent.common.config.documents import NO_VALUE, blank_keys, indentation_hint, read_yaml, syntax_hint
+from agent.common.config.documents import NO_VALUE, blank_keys, format_of, indentation_hint, read_yaml, syntax_hint
 from agent.common.definitions.access_faults import controls_access
 from agent.common.definitions.config_entry import checked_config_entry
 from agent.common.definitions.manifest_text import (
@@ -28,6 +28,7 @@ from agent.common.parsing.notices import collect_warnings, is_lenient
 from agent.common.parsing.saved_text import InvalidEncoding, saved_text
 from agent.common.parsing.strict_json import (
     DOCUMENT_VALUES_MAX,
+    Block,
     JsonSyntaxError,
     MalformedJson,
     decode,
@@ -64,6 +65,7 @@ from mesh.resources.validity import LEFT_OUT
 from mesh.state.migrations.resources import notes_without_effect
 from mesh.state.validation import ENTRY_KINDS, SINGLETON_NAMES
 from mesh.traffic.expansion import require_few_added
+lazy from agent.common.config.hcl import MalformedHcl, parse_hcl
 
 if TYPE_CHECKING:
     import yaml
@@ -75,6 +77,7 @@ DOCUMENT_CHARACTERS_MAX = 1024 * 1024  # per document
 # Budgets are refilled by the size of each document, so the cost of many documents stays proportional to their size.
 _PATTERN_COST_PER_CHARACTER = 64
 _SMALL_CHARACTERS = 4096
+_HCL_TOKENS_MAX = 4 * DOCUMENT_VALUES_MAX  # a key, a sign, a value and a comma
 _MARKERS_MAX = 4 * DOCUMENTS_MAX  # lines that begin like a separator; a document may have one at both ends
 
 _SEPARATOR = re.compile(r"---(?=[ \t\n]|\Z)|\.\.\.[ \t]*$", re.MULTILINE)  # no other YAML line starts this way
@@ -192,6 +195,19 @@ class _Piece(msgspec.Struct, frozen=True):
     line: int
     value: object = None
     is_rejected: bool = False  # it is read on only to report its other errors
+    is_hcl: bool = False
+
+    def position_of(self, keys: Keys) -> tuple[int, int]:
+        """Return the line and column of a key path, or of its closest parent whose position is known."""
+        if not self.is_hcl:
+            return _position_of(self.source, keys)
+        line, value = 1, self.value
+        for key in keys:
+            if isinstance(value, Block) and isinstance(key, str):
+                line, value = value.lines.get(key, line), value.get(key)
+            elif isinstance(value, list) and isinstance(key, int) and key < len(value):
+                value = value[key]
+        return line, 1
 
 
 class _Reader:
@@ -216,6 +232,9 @@ class _Reader:
         except InvalidEncoding as error:
             self.faults.append(Fault(file, *error.position, "", str(error), controls_access=True))
             return
+        if format_of(text, "") == "hcl" and not _SEPARATOR.search(text):
+            self._read_hcl(_Piece(file, text, 0, is_hcl=True))
+            return
         pieces = list(_pieces(file, text))
         self._add_documents(len(pieces))
         for piece in pieces:
@@ -235,6 +254,20 @@ class _Reader:
         self._count += count
         if self._count > DOCUMENTS_MAX:
             raise _too_many_error()
+
+    def _read_hcl(self, piece: _Piece) -> None:
+        self._add_documents(1)
+        if len(piece.source) > DOCUMENT_CHARACTERS_MAX:
+            self._reject(piece, 1, 1, "", f"the HCL has more than {DOCUMENT_CHARACTERS_MAX} characters")
+            return
+        try:
+            value = parse_hcl(piece.source, tokens_max=_HCL_TOKENS_MAX)
+        except MalformedHcl as error:
+            self.faults.append(Fault(piece.file, 1, 1, "", f"not valid HCL: {error}", controls_access=True))
+            return
+        self._patterns.refill(_PATTERN_COST_PER_CHARACTER * len(piece.source))
+        with limited_patterns(self._patterns):
+            self._config_entry(msgspec.structs.replace(piece, value=value), value, source=as_json(value))
 
     def _read_piece(self, piece: _Piece, *, may_be_list: bool) -> None:
         self._aliases.refill(len(piece.source))
@@ -278,14 +311,13 @@ class _Reader:
         self.faults.append(Fault(piece.file, piece.line + max(line, 1), max(column, 1), subject, text, is_access))
 
     def _reject_at(self, piece: _Piece, keys: Keys, subject: str, text: str) -> None:
-        line, column = _position_of(piece.source, keys)
+        line, column = piece.position_of(keys)
         self._reject(piece, line, column, subject, f"{path_of(keys)}: {text}" if keys else text, path_of(keys))
 
     def _document(self, piece: _Piece, *, defers: bool = True) -> None:
         value = piece.value
         if not isinstance(value, dict):
-            hint = "; use `mesh apply` for HCL" if piece.file.endswith(".hcl") else ""
-            self._reject_at(piece, (), "", f"a resource must be an object{hint}")
+            self._reject_at(piece, (), "", "a resource must be an object")
         elif (path := settings_path(value, self._namespace)) == IN_CONFIG_MAP and defers:
             self._config_maps.append(piece)
         elif path is None and not self._is_credential(value) and (reason := skip_reason(value)):
@@ -381,7 +413,7 @@ class _Reader:
         for keys, text, is_unknown in errors:
             written = keys if value is piece.value else keys_at(piece.value, path_of(("spec", *keys)))
             place = f"{path_of(written)}: " if is_unknown else ""
-            self._reject(piece, *_position_of(piece.source, written), f"{kind} {name}".strip(), place + text)
+            self._reject(piece, *piece.position_of(written), f"{kind} {name}".strip(), place + text)
         if entry is not None:
             self._accept(piece, Accepted(entry, (*more_notes, *notes), source=source))
 

@@ -7,18 +7,20 @@ from msgspec.structs import replace
 
 from agent.common.definitions.acl import POLICY_FIELDS, ROLE_FIELDS, read_policy, read_role, read_template
 from agent.common.definitions.acl_token import UUID
-from agent.common.http.messages import ApiRequest, ApiResponse, json_response
+from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import by_agent, by_servers
-from agent.common.http.request import NOT_FOUND
+from agent.common.http.request import NOT_FOUND, ResponseSpec
 from agent.common.parsing.strict_json import Fields
 from agent.interfaces.api.acl.family import FRESH, AclFamily, body_fields, first_or_error
 from agent.interfaces.api.acl.json_forms import Policy, PolicyEntry, Role, policy_entry, policy_json, role_json
 from agent.interfaces.api.common.endpoints import route
+from agent.interfaces.api.common.family import validating
 from mesh.acl.builtin import BUILTIN_POLICIES, TEMPLATES, Template
 from mesh.acl.names import require_policy_name
 from mesh.acl.text import rules_text
-from mesh.errors import InvalidRequest, NotFound, Refused
+from mesh.errors import InvalidRequest, NotFound, Refused, TooNew
 from mesh.model.acl import AclPolicy, AclRole
+from mesh.model.command import AclSet, Applied
 
 _NAME_SCHEMA = '{"type":"object","properties":{"name":{"type":"string","minLength":1}},"required":["name"]}'
 
@@ -77,20 +79,40 @@ class PoliciesApi(AclFamily):
         fields = body_fields(request, POLICY_FIELDS, "Policy")
         if fields.text("ID"):
             raise InvalidRequest("Bad request: Cannot specify the ID when creating a new policy")
-        policy = read_policy(fields, self._runtime.new_uuid())
+        with validating():
+            policy = read_policy(fields, self._runtime.new_uuid())
         return json_response(policy_json(await self._write(request, policy)))
 
-    @route("PUT /v1/acl/policy/:id", "Update a policy", by_agent("acl", "write"), body=POLICY_FIELDS, answer=Policy)
+    @route(
+        "PUT /v1/acl/policy/:id",
+        "Update a policy",
+        by_agent("acl", "write"),
+        query=("cas",),
+        body=POLICY_FIELDS,
+        answer=Policy,
+        others=(ResponseSpec(shape=bool, when="With `cas`: false if the policy has changed"),),
+    )
     async def _update(self, request: ApiRequest) -> ApiResponse:
         policy_id = request.capture("id", "Bad request: Missing policy ID")
+        cas_index = request.params.unsigned("cas")
         fields = body_fields(request, POLICY_FIELDS, "Policy")
         _require_same_id(fields, policy_id, "Policy")
         old = next(iter(await self._rows(AclPolicy, policy_id)), None)
         if old is None or old.policy_id != policy_id:
             raise Refused(f"cannot find policy {policy_id}")
         builtin = BUILTIN_POLICIES.get(policy_id)
-        policy = read_policy(fields, policy_id) if builtin is None else _rename_builtin(fields, old, builtin)
-        return json_response(policy_json(await self._write(request, policy, old)))
+        with validating():
+            policy = read_policy(fields, policy_id) if builtin is None else _rename_builtin(fields, old, builtin)
+        if cas_index not in (None, old.modify_index):
+            return json_response(value=False)
+        try:
+            result = await self._backend(request).apply(AclSet(policy, cas_index=cas_index))
+        except TooNew:  # with servers of PREVIOUS, the comparison above is the only one
+            result = await self._backend(request).apply(AclSet(policy))
+        if not require_applied(result):
+            return json_response(value=False)
+        assert isinstance(result, Applied)
+        return json_response(policy_json(replace(policy, create_index=old.create_index, modify_index=result.index)))
 
     @route("DELETE /v1/acl/policy/:id", "Delete a policy", by_agent("acl", "write"), answer=bool, others=(NOT_FOUND,))
     async def _remove(self, request: ApiRequest) -> ApiResponse:
@@ -140,7 +162,8 @@ class PoliciesApi(AclFamily):
         fields = body_fields(request, ROLE_FIELDS, "Role")
         if fields.text("ID"):
             raise InvalidRequest("Bad request: Cannot specify the ID when creating a new role")
-        role = read_role(fields, self._runtime.new_uuid(), await self._rows(AclPolicy))
+        with validating():
+            role = read_role(fields, self._runtime.new_uuid(), await self._rows(AclPolicy))
         return json_response(role_json(await self._write(request, role), await self._names(AclPolicy)))
 
     @route("PUT /v1/acl/role/:id", "Update a role", by_agent("acl", "write"), body=ROLE_FIELDS, answer=Role)
@@ -151,7 +174,8 @@ class PoliciesApi(AclFamily):
         old = next(iter(await self._rows(AclRole, role_id)), None)
         if old is None or old.role_id != role_id:
             raise Refused(f"cannot find role {role_id}")
-        role = read_role(fields, role_id, await self._rows(AclPolicy))
+        with validating():
+            role = read_role(fields, role_id, await self._rows(AclPolicy))
         return json_response(role_json(await self._write(request, role, old), await self._names(AclPolicy)))
 
     @route("DELETE /v1/acl/role/:id", "Delete a role", by_agent("acl", "write"), answer=bool, others=(NOT_FOUND,))

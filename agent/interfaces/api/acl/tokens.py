@@ -16,7 +16,7 @@ from agent.common.rpc.calls import AclCopyCall, AclCopyReport, FirstTokenCall
 from agent.interfaces.api.acl.family import FRESH, AclFamily, body_fields
 from agent.interfaces.api.acl.json_forms import ExpandedToken, FirstToken, Token, policy_json, role_json, token_json
 from agent.interfaces.api.common.endpoints import route
-from agent.interfaces.api.common.family import ReadResult, await_response
+from agent.interfaces.api.common.family import ReadResult, await_response, validating
 from agent.interfaces.api.query_descriptions import FLAG
 from agent.system.runtime import Runtime
 from mesh.errors import Code, InvalidRequest, MeshError, Refused, UnknownToken
@@ -150,7 +150,8 @@ class TokensApi(AclFamily):
         new, links = self._runtime.new_uuid, await self._links()
         try:
             fields = body_fields(request, TOKEN_FIELDS, "Token")
-            token = read_new_token(fields, links, accessor=new(), secret=new(), now_s=self._unix_time_s())
+            with validating():
+                token = read_new_token(fields, links, accessor=new(), secret=new(), now_s=self._unix_time_s())
         except MalformedJson as error:
             raise InvalidRequest(f"Bad request: Token decoding failed: {error}", code=error.code) from None
         if await self._rows(AclToken, token.accessor):
@@ -176,7 +177,8 @@ class TokensApi(AclFamily):
         if old is None:
             raise Refused(f'Cannot find token "{accessor}"')
         try:
-            token = read_changed_token(fields, links, old, now_s=self._unix_time_s())
+            with validating():
+                token = read_changed_token(fields, links, old, now_s=self._unix_time_s())
         except MalformedJson as error:
             raise InvalidRequest(f"Bad request: Token decoding failed: {error}", code=error.code) from None
         return await self._write_response(request, token, old)

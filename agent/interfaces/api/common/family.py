@@ -2,7 +2,8 @@
 
 import math
 from collections import OrderedDict
-from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from functools import partial
 from typing import Any
 
@@ -33,7 +34,7 @@ from agent.interfaces.api.common.filtering import RowKind, filter_rows, matcher
 from agent.system.shared_work import SharedWork
 from agent.system.slices import run_sliced
 from mesh.discovery.lookups import is_service_lookup
-from mesh.errors import CODE_HEADER, Code, MeshError
+from mesh.errors import CODE_HEADER, Code, InvalidRequest, MeshError, Refused
 from mesh.model.acl import ANONYMOUS_SECRET
 from mesh.model.query import ReadMeta, ReadOptions, ReadQuery
 from mesh.model.slices import Sliced, fits_one_step
@@ -48,6 +49,15 @@ RESPONSE_OVERHEAD_BYTES = (
 REQUESTED_MAX = KEPT_BYTES_MAX // RESPONSE_OVERHEAD_BYTES
 SHARED_BYTES_MAX = 64 * 1024 * 1024  # large bodies that one endpoint family keeps for a second, for identical requests
 _PLAIN_FILTER_CHARS_MAX = 256  # a longer `?filter=`, or one with a regular expression, always runs in slices
+
+
+@contextmanager
+def validating() -> Iterator[None]:
+    """Respond with 400 if a check in the block rejects the input. Consul's clients retry a request that gets 500."""
+    try:
+        yield
+    except Refused as error:
+        raise InvalidRequest(str(error), code=error.code, position=error.position, path=error.path) from error
 
 
 class ReadResult(msgspec.Struct, frozen=True):

@@ -17,7 +17,7 @@ from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily
 from agent.interfaces.api.common.json_forms import kv_json
 from agent.interfaces.api.query_descriptions import FLAG, NUMBER
-from mesh.errors import InvalidRequest, MeshError, NotLeader, Refused
+from mesh.errors import InvalidRequest, MeshError, NotLeader
 from mesh.model.command import CommandResult, KvDelete, KvLock, KvSet, KvUnlock
 from mesh.model.kv import KvEntry
 from mesh.model.query import GetKv, ListKv, ListKvKeys
@@ -198,7 +198,7 @@ def _single_entry_json(entry: KvEntry) -> list[response_types.KvPair]:
 
 
 def _check_key(key: str) -> None:
-    """Raise Refused for a key that a client or proxy might normalize in transit."""
+    """Raise InvalidRequest for a key that a client or proxy might normalize in transit."""
     segments = key.removesuffix("/").split("/")
     if key.startswith("/"):
         reason = "it begins with a slash"
@@ -210,7 +210,7 @@ def _check_key(key: str) -> None:
         reason = "it begins or ends with a space"
     else:
         return
-    raise Refused(f"Invalid key name {key!r}: {reason}")
+    raise InvalidRequest(f"Invalid key name {key!r}: {reason}")
 
 
 def _require_key(key: str) -> None:
@@ -226,7 +226,7 @@ def _reject_conflicting_flags(request: ApiRequest, *names: str) -> None:
 def _uint64_param(request: ApiRequest, name: str) -> int | None:
     """Return the query parameter `name` as an unsigned 64-bit integer, or None if the parameter is absent.
 
-    For an invalid value, raise Refused with the message of Go's `strconv.ParseUint`, as Consul does.
+    For an invalid value, raise InvalidRequest with the message of Go's `strconv.ParseUint`, as Consul does.
     """
     if not request.params.has(name):
         return None
@@ -236,5 +236,5 @@ def _uint64_param(request: ApiRequest, name: str) -> int | None:
     if value is None:
         text = request.params.get(name)
         reason = "value out of range" if text.isascii() and text.isdigit() else "invalid syntax"
-        raise Refused(f'strconv.ParseUint: parsing "{text[:32]}": {reason}')
+        raise InvalidRequest(f'strconv.ParseUint: parsing "{text[:32]}": {reason}')
     return value

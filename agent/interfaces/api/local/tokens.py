@@ -72,7 +72,7 @@ class AgentTokensApi(Endpoints):
 
     @route(
         "POST /v1/internal/acl/authorize",
-        "Check whether the caller has each permission listed in the body",
+        "Check whether the caller has each permission listed in the body, or with `Any` for at least one name",
         Permission(where="handler"),  # reports only the caller's permissions
         body=(),
         answer=list[Question],
@@ -86,11 +86,14 @@ class AgentTokensApi(Endpoints):
         authorizer = request.rights
         found: list[Question] = []
         for item in requested:
-            fields = Fields(item, ("Resource", "Segment", "Access", "Namespace", "Partition"))
+            fields = Fields(item, ("Resource", "Segment", "Access", "Any", "Namespace", "Partition"))
             resource, access, name = fields.text("Resource"), fields.text("Access"), fields.text("Segment")
             if resource not in RESOURCES or access not in get_args(Access):
                 raise InvalidRequest(f"invalid permission: Resource {resource[:32]!r} with Access {access[:32]!r}")
-            allow = authorizer.allows(resource, cast(Access, access), name)
+            if fields.boolean("Any"):
+                allow = authorizer.allows_any(resource, cast(Access, access))
+            else:
+                allow = authorizer.allows(resource, cast(Access, access), name)
             found.append({"Resource": resource, "Segment": name, "Access": access, "Allow": allow})
             if not name:
                 del found[-1]["Segment"]

@@ -20,7 +20,7 @@ from agent.interfaces.analysis.cut_calls import CutCalls
 from agent.interfaces.analysis.dry_run import Proposal, dry_run
 from agent.interfaces.analysis.stored_pairs import ReadPairs
 from agent.interfaces.api.common.endpoints import route
-from agent.interfaces.api.common.family import StateFamily
+from agent.interfaces.api.common.family import StateFamily, validating
 from agent.interfaces.api.query_descriptions import FLAG
 from agent.interfaces.api.service_mesh.folder_apply import FOLDER_PARAMETERS, FolderApply
 from agent.interfaces.api.service_mesh.resource_writes import parse_proposed
@@ -274,8 +274,9 @@ def _since_s(request: ApiRequest) -> float:
     return since_s
 
 
+@validating()
 def _parse_intentions(body: object, *, least: int) -> list[ConfigEntry]:
-    """Parse a body of at least `least` service-intentions entries. Raises InvalidRequest, MalformedJson or Refused."""
+    """Parse a body of at least `least` service-intentions entries. Raises InvalidRequest or MalformedJson."""
     items = body if isinstance(body, list) else [body]
     if not least <= len(items) <= ENTRIES_MAX:
         raise InvalidRequest(f"a proposal must have {least} to {ENTRIES_MAX} service-intentions entries")

@@ -5,13 +5,15 @@ from collections.abc import Callable, Mapping, Sequence
 from functools import partial
 from typing import Annotated, Final, Never, TypedDict
 
+from msgspec.structs import replace
+
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_chains, check_rules, offload
 from agent.cluster.state.intention_default import DefaultAllow
 from agent.common.definitions.certificate_check import require_stored_key
 from agent.common.definitions.config_entry import checked_config_entry, config_entry, entry_schema
 from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
-from agent.common.http.permission import PUBLIC, Precheck, by_handler, by_servers, peek, readable
+from agent.common.http.permission import PUBLIC, Need, Permission, Precheck, by_handler, by_servers, peek, readable
 from agent.common.http.request import NOT_FOUND, READ, ResponseSpec
 from agent.common.parsing.notices import collect_warnings
 from agent.common.parsing.strict_json import MalformedJson
@@ -23,7 +25,7 @@ from agent.interfaces.analysis.dry_run import Proposal
 from agent.interfaces.analysis.workloads import MemberTags
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
-from agent.interfaces.api.common.family import ReadResult, StateFamily
+from agent.interfaces.api.common.family import ReadResult, StateFamily, filtered_header, validating
 from agent.interfaces.api.common.filtering import filter_rows
 from agent.interfaces.api.common.json_forms import JsonObject, config_entry_json
 from agent.interfaces.api.common.warnings import WARNING, warning_headers
@@ -36,6 +38,7 @@ from mesh.errors import Code, InvalidRequest, NotFound, Refused
 from mesh.gateways.acme.orders import is_internal
 from mesh.gateways.consul.compiler import ConsulCompiler
 from mesh.gateways.model import Condition, Status
+from mesh.gateways.resource_access import may_manage
 from mesh.model.command import ConfigEntryDelete, ConfigEntrySet
 from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
 from mesh.model.intention_authors import overruled
@@ -44,6 +47,7 @@ from mesh.model.ownership import require_local
 from mesh.model.private_keys import same_contents
 from mesh.model.query import GetConfigEntry, ListConfigEntries, MatchIntentions, ReadOptions
 from mesh.names import fold
+from mesh.resources.document import document_of
 from mesh.state.validation import ENTRY_KINDS, intentions_of
 from mesh.traffic.effective import Entries
 from mesh.traffic.gateways import API_GATEWAY, HTTP_ROUTE, TCP_ROUTE
@@ -105,7 +109,7 @@ class ConfigApi(StateFamily):
     async def _put(self, request: ApiRequest) -> ApiResponse:
         cas_index = request.params.unsigned("cas")
         try:
-            with collect_warnings(lenient=False) as notices:
+            with collect_warnings(lenient=False) as notices, validating():
                 entry = await _read_entry(request)
         except MalformedJson as error:
             raise InvalidRequest(f"Request decoding failed: {error}", code=error.code) from error
@@ -122,12 +126,14 @@ class ConfigApi(StateFamily):
         if not _is_current(current, cas_index):
             return json_response(value=False)  # a failed compare-and-set takes precedence over validation
         if entry.kind == SERVICE_INTENTIONS:
-            await check_rules(self._agents_own, intentions_of(entry), datacenter=self._datacenter)
+            with validating():
+                await check_rules(self._agents_own, intentions_of(entry), datacenter=self._datacenter)
             notices += await self._overruled(entry.name, entry)
             written = await write_findings(self._agents_own, request.rights, intentions_of(entry), self._default_allow)
             notices += (finding.note for finding in written)
         elif current is not None or not is_declaration(entry):  # that check takes time in proportion to all entries
-            await check_chains(self._agents_own, (entry.kind, entry.name), entry, datacenter=self._datacenter)
+            with validating():
+                await check_chains(self._agents_own, (entry.kind, entry.name), entry, datacenter=self._datacenter)
         if self._cut_calls and (current is not None or not is_declaration(entry)):
             notices += await self._cut_calls.warnings(request, Proposal((entry,), keeps_labels=False))
         command = ConfigEntrySet(entry=entry, cas_index=cas_index, at_s=self._runtime.unix_time_s())
@@ -137,7 +143,7 @@ class ConfigApi(StateFamily):
     @route(
         "GET /v1/config",
         "List the names of all config entries and resources",
-        readable("service"),
+        Permission((Need("service", "read"),), "local handler", "less"),
         query=READ,
         answer=list[EntryName],
     )
@@ -145,13 +151,23 @@ class ConfigApi(StateFamily):
         queries = [ListConfigEntries(kind) for kind in (*sorted(ENTRY_KINDS), RESOURCE)]
         options = await self._when_any_changed(request, queries)
         results = [await self._backend(request).read(query, options) for query in queries]
+        *of_kinds, resources = results
+        if resources.meta.is_less and request.rights.allows_any("service", "write") and not request.params.datacenter():
+            resources = await self._agents_own.read(queries[-1], options)  # a team may read the resources of its own
+            rows = resources.value
+            own = await offload(
+                {}, lambda: tuple(row for row in rows if may_manage(request.rights, document_of(row))), rows=len(rows)
+            )
+            resources = replace(resources, value=own, meta=replace(resources.meta, is_less=len(own) < len(rows)))
+        results = [*of_kinds, resources]
+        is_less = bool(filtered_header(request, is_filtered=any(result.meta.is_less for result in results)))
         found: list[EntryName] = [
             {"Kind": entry.kind, "Name": entry.name, "ModifyIndex": entry.modify_index}
             for result in results
             for entry in result.value
             if not is_internal(entry)
         ]
-        return ReadResult.of_all((result.meta for result in results), options).response(found)
+        return ReadResult.of_all((replace(result.meta, is_less=is_less) for result in results), options).response(found)
 
     @route(
         "GET /v1/config/:kind",

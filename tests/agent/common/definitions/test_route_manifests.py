@@ -228,6 +228,6 @@ async def test_the_fallback_rules_of_a_route_are_not_reported_as_unreachable(rul
     assert [one.code for one in await analyse(MemoryBackend(), [entry], datacenter="dc1")] == codes
 
 
-def test_a_route_in_hcl_is_referred_to_the_command_that_reads_it():
+def test_a_route_in_hcl_is_validated_as_a_config_entry():
     (fault,) = read_resources({"route.hcl": b'Kind = "http-route"\n'}).faults
-    assert "mesh apply" in str(fault)
+    assert fault.text == "Name is required"

@@ -4,6 +4,7 @@ from collections.abc import Awaitable, Callable
 
 import httpx
 import pytest
+import trio
 
 from mesh.acl import builtin
 from mesh.model.command import AclSet
@@ -70,6 +71,20 @@ async def test_a_policy_is_created_read_updated_and_deleted(ask):
     assert (await ask("GET", f"/v1/acl/policy/{policy['ID']}")).status_code == 404
 
 
+async def test_of_two_concurrent_updates_of_a_policy_with_cas_only_one_is_stored(ask):
+    policy, results = await made(ask, "policy", Name="p"), {}
+    path = f"/v1/acl/policy/{policy['ID']}"
+
+    async def update(name: str) -> None:
+        results[name] = (await ask("PUT", f"{path}?cas={policy['ModifyIndex']}", {"Name": name})).json()
+
+    async with trio.open_nursery() as nursery:
+        for name in ("one", "other"):
+            nursery.start_soon(update, name)
+    await update("late")
+    assert [name for name, result in results.items() if result] == [(await ask("GET", path)).json()["Name"]]
+
+
 async def test_a_token_links_to_existing_objects_and_shows_their_names(ask):
     policy = await made(ask, "policy", Name="p", Rules=READ_A)
     role = await made(
@@ -113,42 +128,42 @@ async def test_a_tokens_expiration_is_a_time_or_a_duration(ask):
 @pytest.mark.parametrize(
     ("method", "path", "body", "status", "text"),
     [
-        ("PUT", "policy", {"Name": "p 1"}, 500, "Invalid Policy: invalid Name. Only alphanumeric characters, "),
-        ("PUT", "policy", {"Name": "builtin/x"}, 500, "Invalid Policy: names that begin with builtin/"),
-        ("PUT", "policy", {}, 500, "Invalid Policy: no Name is set"),
+        ("PUT", "policy", {"Name": "p 1"}, 400, "Invalid Policy: invalid Name. Only alphanumeric characters, "),
+        ("PUT", "policy", {"Name": "builtin/x"}, 400, "Invalid Policy: names that begin with builtin/"),
+        ("PUT", "policy", {}, 400, "Invalid Policy: no Name is set"),
         ("PUT", "policy", {"ID": NOWHERE, "Name": "p"}, 400, "Bad request: Cannot specify the ID when creating"),
         ("PUT", "policy", "{", 400, "Bad request: Policy decoding failed: "),
-        ("PUT", "policy", {"Name": "p", "Rules": "key {"}, 500, "Failed to parse ACL rules: "),
+        ("PUT", "policy", {"Name": "p", "Rules": "key {"}, 400, "Failed to parse ACL rules: "),
         ("PUT", "policy", {"Name": "global-management"}, 500, 'Invalid Policy: A Policy with Name "global-management"'),
         ("PUT", f"policy/{NOWHERE}", {"Name": "p"}, 500, f"cannot find policy {NOWHERE}"),
         ("PUT", f"policy/{NOWHERE}", {"ID": ANONYMOUS, "Name": "p"}, 400, "Bad request: Policy ID in URL and payload"),
-        ("PUT", f"policy/{MANAGEMENT}", {"Rules": 'acl = "deny"'}, 500, "Changing the Rules for the builtin global-"),
+        ("PUT", f"policy/{MANAGEMENT}", {"Rules": 'acl = "deny"'}, 400, "Changing the Rules for the builtin global-"),
         ("DELETE", f"policy/{MANAGEMENT}", None, 500, "Delete operation not permitted on the builtin global-managem"),
         ("DELETE", f"policy/{NOWHERE}", None, 404, "Cannot find policy to delete"),
         ("GET", "policy/", None, 400, "Bad request: Missing policy ID"),
         ("GET", "policy/name/nope", None, 404, "Requested policy does not exist: ACL not found"),
-        ("PUT", "role", {"Name": "a b"}, 500, "Invalid Role: invalid Name. Only alphanumeric characters, '-' and '_'"),
-        ("PUT", "role", {"Name": "r", "Policies": [{"Name": "nope"}]}, 500, 'No such ACL policy with name "nope"'),
-        ("PUT", "role", {"Name": "r", "ServiceIdentities": [{}]}, 500, "Service identity is missing the service name"),
-        ("PUT", "role", {"Name": "r", "NodeIdentities": [{"NodeName": "n"}]}, 500, "Node identity is missing the data"),
+        ("PUT", "role", {"Name": "a b"}, 400, "Invalid Role: invalid Name. Only alphanumeric characters, '-' and '_'"),
+        ("PUT", "role", {"Name": "r", "Policies": [{"Name": "nope"}]}, 400, 'No such ACL policy with name "nope"'),
+        ("PUT", "role", {"Name": "r", "ServiceIdentities": [{}]}, 400, "Service identity is missing the service name"),
+        ("PUT", "role", {"Name": "r", "NodeIdentities": [{"NodeName": "n"}]}, 400, "Node identity is missing the data"),
         ("GET", f"role/{NOWHERE}", None, 404, "Requested role does not exist: ACL not found"),
-        ("PUT", "token", {"SecretID": "short"}, 500, "Invalid Token: SecretID is not a valid UUID"),
-        ("PUT", "token", {"AccessorID": ANONYMOUS}, 500, "Invalid Token: AccessorID is in the range reserved for"),
-        ("PUT", "token", {"ExpirationTTL": "5s"}, 500, "ExpirationTime cannot be less than 1m0s in the future "),
-        ("PUT", "token", {"ExpirationTTL": "-5s"}, 500, "Token Expiration TTL '-5s' should be > 0"),
+        ("PUT", "token", {"SecretID": "short"}, 400, "Invalid Token: SecretID is not a valid UUID"),
+        ("PUT", "token", {"AccessorID": ANONYMOUS}, 400, "Invalid Token: AccessorID is in the range reserved for"),
+        ("PUT", "token", {"ExpirationTTL": "5s"}, 400, "ExpirationTime cannot be less than 1m0s in the future "),
+        ("PUT", "token", {"ExpirationTTL": "-5s"}, 400, "Token Expiration TTL '-5s' should be > 0"),
         ("PUT", "token", {"ExpirationTTL": "5x"}, 400, "Bad request: Token decoding failed: "),
         ("PUT", "token", {"ExpirationTime": "soon"}, 400, "Bad request: Token decoding failed: "),
-        ("PUT", "token", {"ExpirationTime": "2001-01-01T00:00:00Z"}, 500, "ExpirationTime cannot be before CreateTime"),
-        ("PUT", "token", {"Roles": [{"ID": NOWHERE}]}, 500, f'No such ACL role with ID "{NOWHERE}"'),
-        ("PUT", "token", {"AuthMethod": "x"}, 500, "AuthMethod field is disallowed outside of Login"),
-        ("PUT", "token", {"Rules": READ_A}, 500, "Rules: legacy tokens (before Consul 1.4) are not supported"),
+        ("PUT", "token", {"ExpirationTime": "2001-01-01T00:00:00Z"}, 400, "ExpirationTime cannot be before CreateTime"),
+        ("PUT", "token", {"Roles": [{"ID": NOWHERE}]}, 400, f'No such ACL role with ID "{NOWHERE}"'),
+        ("PUT", "token", {"AuthMethod": "x"}, 400, "AuthMethod field is disallowed outside of Login"),
+        ("PUT", "token", {"Rules": READ_A}, 400, "Rules: legacy tokens (before Consul 1.4) are not supported"),
         ("PUT", "token", {"Nope": 1}, 400, 'Bad request: Token decoding failed: json: unknown field "Nope"'),
-        ("PUT", "token", {"TemplatedPolicies": [{"TemplateName": "x"}]}, 500, "no such ACL templated policy with Name"),
+        ("PUT", "token", {"TemplatedPolicies": [{"TemplateName": "x"}]}, 400, "no such ACL templated policy with Name"),
         ("GET", f"token/{NOWHERE}", None, 403, "token does not exist: ACL not found"),
         ("GET", "tokens?policy=a&role=b", None, 500, "can only filter by one of policy, role"),
-        ("PUT", f"token/{ANONYMOUS}", {"SecretID": NOWHERE}, 500, "Changing a tokens SecretID is not permitted"),
-        ("PUT", f"token/{ANONYMOUS}", {"Local": True}, 500, f"cannot toggle local mode of {ANONYMOUS}"),
-        ("PUT", f"token/{ANONYMOUS}", {"ExpirationTTL": "1h"}, 500, f"Cannot change expiration time of {ANONYMOUS}"),
+        ("PUT", f"token/{ANONYMOUS}", {"SecretID": NOWHERE}, 400, "Changing a tokens SecretID is not permitted"),
+        ("PUT", f"token/{ANONYMOUS}", {"Local": True}, 400, f"cannot toggle local mode of {ANONYMOUS}"),
+        ("PUT", f"token/{ANONYMOUS}", {"ExpirationTTL": "1h"}, 400, f"Cannot change expiration time of {ANONYMOUS}"),
         ("DELETE", f"token/{ANONYMOUS}", None, 500, "Delete operation not permitted on the anonymous token"),
         ("PUT", "auth-method", {"Name": "k", "Type": "x"}, 500, "Invalid Auth Method: Type should be one of: "),
         ("PUT", "auth-method", {"Name": "k", "Type": "kubernetes"}, 500, "Invalid Auth Method: Config.Host is "),

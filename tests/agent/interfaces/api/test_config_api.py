@@ -87,7 +87,7 @@ async def test_resources_are_written_and_deleted_only_if_they_are_unchanged(api)
 
 async def test_a_failed_compare_and_set_reports_no_chain_errors(api):
     splitter = {"Kind": "service-splitter", "Name": "web", "Splits": [{"Weight": 100}]}
-    assert (await api.put("/v1/config", splitter)).status_code == 500
+    assert (await api.put("/v1/config", splitter)).status_code == 400
     assert (await api.put("/v1/config", splitter, cas=7)).text == "false"
     defaults = {"Kind": "service-defaults", "Name": "web", "Protocol": "http"}
     assert (await api.put("/v1/config", defaults)).text == "true"
@@ -144,7 +144,7 @@ async def test_any_entry_that_would_break_a_chain_is_rejected(api, monkeypatch, 
 
     async def refused(body: dict[str, object], text: str) -> None:
         reply = await api.put("/v1/config", {"Name": "web", **body})
-        assert (reply.status_code, text in reply.text) == (500, True), reply.text
+        assert (reply.status_code, text in reply.text) == (400, True), reply.text
 
     splitter = {"Kind": "service-splitter", "Splits": [{"Weight": 100, "ServiceSubset": "v1"}]}
     resolver = {"Kind": "service-resolver", "Subsets": {"v1": {"Filter": "Service.Meta.v == 1"}}}
@@ -162,7 +162,7 @@ async def test_any_entry_that_would_break_a_chain_is_rejected(api, monkeypatch, 
 
 
 async def test_two_gateways_cannot_share_a_name(api):
-    for kind, status in (("ingress-gateway", 200), ("terminating-gateway", 500)):
+    for kind, status in (("ingress-gateway", 200), ("terminating-gateway", 400)):
         response = await api.put("/v1/config", {"Kind": kind, "Name": "front"})
         assert response.status_code == status
     assert 'a "ingress-gateway" config entry with that name already exists' in response.text
@@ -179,13 +179,13 @@ async def test_two_gateways_cannot_share_a_name(api):
 async def test_routes_that_sidecars_cannot_serve_are_rejected(api, route, text):
     await api.put("/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
     response = await api.put("/v1/config", {"Kind": "service-router", "Name": "web", "Routes": [route]})
-    assert (response.status_code, text in response.text) == (500, True), response.text
+    assert (response.status_code, text in response.text) == (400, True), response.text
 
 
 async def test_unsupported_load_balancing_is_rejected(api):
     hashing = {"Policy": "maglev", "HashPolicies": [{"Field": "header", "FieldValue": "a b"}]}
     response = await api.put("/v1/config", {"Kind": "service-resolver", "Name": "web", "LoadBalancer": hashing})
-    assert (response.status_code, "'a b' is not a valid header name" in response.text) == (500, True), response.text
+    assert (response.status_code, "'a b' is not a valid header name" in response.text) == (400, True), response.text
 
 
 @pytest.mark.parametrize(
@@ -242,7 +242,7 @@ async def test_unsupported_load_balancing_is_rejected(api):
 )
 async def test_policies_that_sidecars_cannot_enforce_are_rejected(api, entry, text):
     response = await api.put("/v1/config", {"Name": "web", **entry})
-    assert (response.status_code, text in response.text) == (500, True), response.text
+    assert (response.status_code, text in response.text) == (400, True), response.text
 
 
 @pytest.mark.parametrize(
@@ -282,7 +282,7 @@ async def test_policies_that_sidecars_cannot_enforce_are_rejected(api, entry, te
 )
 async def test_settings_that_sidecars_do_not_support_are_rejected(api, entry, text):
     response = await api.put("/v1/config", {"Name": "mesh" if entry["Kind"] == "mesh" else "web"} | entry)
-    assert (response.status_code, text in response.text) == (500, True), response.text
+    assert (response.status_code, text in response.text) == (400, True), response.text
 
 
 async def test_requests_of_grpc_services_can_be_split(api):
@@ -309,7 +309,7 @@ async def test_the_neutral_model_is_an_entry_and_a_misspelt_field_is_rejected(ap
     assert (await api.get("/v1/config/service-traffic/web")).json()["Traffic"] == entry["Traffic"]
     rule["matches"][0]["paht"] = None
     response = await api.put("/v1/config", entry)
-    assert (response.status_code, "unknown field 'paht'" in response.text) == (500, True)
+    assert (response.status_code, "unknown field 'paht'" in response.text) == (400, True)
 
 
 async def test_singleton_kinds_need_no_name(api):
@@ -333,7 +333,7 @@ async def test_service_intentions_and_intentions_are_two_views_of_the_same_rules
         (b"{", 400, "Request decoding failed: "),
         (b"[]", 400, "Request decoding failed: '' expected a map, got 'slice'"),
         (b'{"Kind": "nope", "Name": "x"}', 400, "Request decoding failed: invalid config entry kind: nope"),
-        (b'{"Kind": "service-defaults", "Protocol": "http"}', 500, "Name is required"),
+        (b'{"Kind": "service-defaults", "Protocol": "http"}', 400, "Name is required"),
     ],
 )
 async def test_bad_entries_are_rejected(api, body, status, text):
@@ -380,7 +380,7 @@ async def test_a_certificate_is_accepted_only_with_its_own_key(api):
         (first, "failed to parse private key PEM"),
     ):
         response = await api.put("/v1/config", body | {"PrivateKey": wrong})
-        assert (response.status_code, text in response.text) == (500, True)
+        assert (response.status_code, text in response.text) == (400, True)
         assert "PRIVATE" not in response.text
     assert (await api.put("/v1/config", body | {"PrivateKey": key})).text == "true"
 
@@ -395,7 +395,7 @@ async def test_a_gateways_listener_and_its_services_must_share_a_protocol(api):
     listener = {"Port": 80, "Protocol": "http", "Services": [{"Name": "web"}, {"Name": "*"}]}
     gateway = {"Kind": "ingress-gateway", "Name": "front", "Listeners": [listener]}
     response = await api.put("/v1/config", gateway)
-    assert (response.status_code, '"web" has protocol "tcp", which does not match' in response.text) == (500, True)
+    assert (response.status_code, '"web" has protocol "tcp", which does not match' in response.text) == (400, True)
     await api.put("/v1/config", {"Kind": "service-defaults", "Name": "web", "Protocol": "http"})
     assert (await api.put("/v1/config", gateway)).text == "true"
     response = await api.http.delete("/v1/config/service-defaults/web")
@@ -433,7 +433,7 @@ async def test_declaring_a_service_does_not_read_the_other_entries(api, monkeypa
 async def test_an_intention_cannot_name_a_datacenter(api, source, destination):
     body = {"SourceName": source, "DestinationName": destination, "Action": "deny"}
     response = await api.put("/v1/connect/intentions/exact", body, source=source, destination=destination)
-    assert (response.status_code, "matches in every datacenter" in response.text) == (500, True), response.text
+    assert (response.status_code, "matches in every datacenter" in response.text) == (400, True), response.text
 
 
 async def test_a_setting_without_effect_is_reported_in_a_header_the_log_and_the_analysis(api, caplog):
@@ -497,3 +497,32 @@ async def test_manifests_with_an_oversized_chain_are_a_client_error_wherever_the
     examined = await api.http.post(f"/v1/resources/{route}", content=body)
     assert (applied.status_code, examined.status_code) == (400, 400)
     assert "destinations, more than the limit" in examined.text
+
+
+@pytest.mark.parametrize(
+    ("kind", "fields", "path"),
+    [
+        ("service-defaults", {"Name": "api "}, "Name"),
+        ("service-intentions", {"Sources": [{"Name": "web\xa0", "Action": "deny"}]}, "Sources[0].Name"),
+        ("service-splitter", {"Splits": [{"Weight": 100, "Service": " v2"}]}, "Splits[0].Service"),
+        ("service-resolver", {"Failover": {"*": {"Service": "spare "}}}, "Failover[*].Service"),
+    ],
+)
+async def test_a_name_with_a_stray_space_is_rejected(api, kind, fields, path):
+    for route in ("/v1/config", "/v1/resources"):
+        response = await api.put(route, {"Kind": kind, "Name": "api", **fields})
+        assert (response.status_code, f"{path}: the name " in response.text) == (400, True), response.text
+
+
+async def test_a_value_that_is_no_name_keeps_its_spaces(api):
+    entry = {"Kind": "proxy-defaults", "Name": "global", "Meta": {"Name": " a "}, "Config": {"Service": " b "}}
+    assert (await api.put("/v1/config", entry)).text == "true"
+
+
+async def test_an_entry_in_hcl_is_applied_and_its_errors_have_their_lines(api):
+    text = 'Kind = "service-defaults"\nName = "web"\nProtocol = "http"\n'
+    invalid = await api.http.put("/v1/resources", content=text.replace("Protocol", "Protocl"))
+    assert (invalid.status_code, invalid.text[:7]) == (400, "line 3 "), invalid.text
+    assert "not valid HCL" in (await api.http.put("/v1/resources", content=text + "Meta {")).text
+    assert (await api.http.put("/v1/resources", content=text)).status_code == 200
+    assert (await api.get("/v1/config/service-defaults/web")).json()["Protocol"] == "http"

@@ -119,10 +119,10 @@ async def test_match_of_several_names_wakes_for_any_of_them(api):
 @pytest.mark.parametrize(
     ("path", "status", "text"),
     [
-        (EXACT + "?source=a", 500, "required query parameter 'destination' not set"),
-        (EXACT + "?destination=a", 500, "required query parameter 'source' not set"),
-        (EXACT + "?source=team/a&destination=b", 500, 'Invalid SourceNS "team": Namespaces'),
-        ("/v1/connect/intentions/check?source=a", 500, "required query parameter 'destination' not set"),
+        (EXACT + "?source=a", 400, "required query parameter 'destination' not set"),
+        (EXACT + "?destination=a", 400, "required query parameter 'source' not set"),
+        (EXACT + "?source=team/a&destination=b", 400, 'Invalid SourceNS "team": Namespaces'),
+        ("/v1/connect/intentions/check?source=a", 400, "required query parameter 'destination' not set"),
         ("/v1/connect/intentions/check?source=a&destination=b&source-type=vm", 500, 'unsupported SourceType: "vm"'),
         ("/v1/connect/intentions/match?name=a", 500, "required query parameter 'by' not set"),
         ("/v1/connect/intentions/match?by=source", 500, "required query parameter 'name' not set"),
@@ -138,11 +138,11 @@ async def test_invalid_reads_are_rejected(api, path, status, text):
 @pytest.mark.parametrize(
     ("body", "status", "text"),
     [
-        ({"Action": "perhaps"}, 500, "Sources[0].Action must be set"),
-        ({}, 500, "Sources[0].Action must be set"),
-        ({"Action": "allow", "SourceNS": "team"}, 500, 'Invalid SourceNS "team": Namespaces'),
-        ({"Action": "allow", "SourcePeer": "p"}, 500, "SourcePeer field is not supported"),
-        ({"Action": "allow", "Permissions": [{"Action": "deny", "HTTP": {"PathPrefix": "/"}}]}, 500, "Sources[0].Act"),
+        ({"Action": "perhaps"}, 400, "Sources[0].Action must be set"),
+        ({}, 400, "Sources[0].Action must be set"),
+        ({"Action": "allow", "SourceNS": "team"}, 400, 'Invalid SourceNS "team": Namespaces'),
+        ({"Action": "allow", "SourcePeer": "p"}, 400, "SourcePeer field is not supported"),
+        ({"Action": "allow", "Permissions": [{"Action": "deny", "HTTP": {"PathPrefix": "/"}}]}, 400, "Sources[0].Act"),
         ({"Permissions": [{"Action": "deny", "Htp": {}}]}, 400, "Request decode failed: 1 error occurred:"),
         ({"Permission": []}, 400, 'Request decode failed: json: unknown field "Permission"'),
         ({"Action": True}, 400, "Request decode failed: json: cannot unmarshal bool into field Action"),
@@ -268,12 +268,12 @@ async def test_permissions_need_a_service_that_speaks_http(api):
     entry = {"Kind": "service-intentions", "Name": "db", "Sources": [{"Name": "web", "Permissions": PERMISSIONS}]}
     reason = 'service "db" has protocol "tcp", which is incompatible with L7 intentions permissions'
     for refused in (await put_rule(api, "web", "db", {"Permissions": PERMISSIONS}), await api.put("/v1/config", entry)):
-        assert (refused.status_code, refused.text) == (500, reason)
+        assert (refused.status_code, refused.text) == (400, reason)
     defaults = {"Kind": "service-defaults", "Name": "db", "Protocol": "http"}
     await api.put("/v1/config", defaults)
     assert (await api.put("/v1/config", entry)).text == "true"
     refused = await api.put("/v1/config", defaults | {"Protocol": "tcp"})
-    assert (refused.status_code, refused.text) == (500, reason)
+    assert (refused.status_code, refused.text) == (400, reason)
     assert (await api.http.delete("/v1/config/service-defaults/db")).status_code == 500
     everybody = {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "http"}}
     assert (await api.put("/v1/config", everybody)).text == "true"
@@ -287,6 +287,13 @@ async def test_an_invalid_pattern_is_rejected_on_write(api):
     await api.put("/v1/config", {"Kind": "service-defaults", "Name": "db", "Protocol": "http"})
     bad = [{"Action": "deny", "HTTP": {"PathRegex": "/a("}}]
     refused = await put_rule(api, "web", "db", {"Permissions": bad})
-    assert refused.status_code == 500
+    assert refused.status_code == 400
     assert "web=>db is invalid" in refused.text
     assert "/a(" in refused.text
+
+
+@pytest.mark.parametrize(("source", "destination"), [("web ", "db"), ("web", " db")])
+async def test_a_name_with_a_stray_space_is_rejected_but_can_be_deleted(api, source, destination):
+    response = await api.put(EXACT, {"Action": "deny"}, source=source, destination=destination)
+    assert (response.status_code, "begins or ends with a space" in response.text) == (400, True), response.text
+    assert (await api.http.delete(EXACT, params={"source": source, "destination": destination})).status_code == 200
