@@ -27,7 +27,7 @@ SCREENS = [
     "kv",
     f"kv/{quote(MARKUP, safe='')}",
     "kv/bytes",
-    "kv/new?new=yes",
+    "kv/new",
     "sessions",
     "servers",
     "signin",
@@ -63,7 +63,7 @@ def without_intentions_afterwards(others: httpx.Client) -> Iterator[None]:
 
 @pytest.mark.parametrize("path", SCREENS)
 def test_each_screen_is_accessible_and_makes_no_third_party_requests(browser, agent, others, path):
-    with browser.visit(agent.url) as visit:
+    with browser.visit(agent.url, may_fail="/v1/kv/new") as visit:
         visit.open(path)
         for width, scheme in LOOKS:
             visit.look(width, scheme)

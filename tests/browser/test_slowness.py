@@ -59,11 +59,11 @@ def test_rules_can_be_edited_as_text_that_is_temporarily_invalid(browser, agent)
         visit.page.get_by_role("button", name="Discard changes").click()
 
 
-@pytest.mark.parametrize(("key", "query"), [("note", ""), ("new-note", "?new=yes")])
-def test_edits_made_during_a_save_are_based_on_the_saved_text(browser, agent, key, query):
+@pytest.mark.parametrize("key", ["note", "new-note"])
+def test_edits_made_during_a_save_are_based_on_the_saved_text(browser, agent, key):
     agent.put("/v1/kv/note", "")
-    with browser.visit(agent.url) as visit:
-        visit.open(f"kv/{key}{query}")
+    with browser.visit(agent.url, may_fail="404") as visit:
+        visit.open(f"kv/{key}")
         text, save = visit.page.locator("textarea"), visit.page.get_by_role("button", name="Sav")
         text.fill("one")
         saving = f"**/v1/kv/{key}?cas=*"

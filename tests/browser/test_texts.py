@@ -66,5 +66,20 @@ def test_errors_are_shown_at_their_lines_with_their_continuation_lines(call):
 )
 def test_only_values_that_round_trip_are_edited_as_text(page, value, text):
     data = value.encode() if isinstance(value, str) else value
-    code = "({ bytesOf, textOf }, value) => textOf(bytesOf(value))?.text"
+    code = (
+        "({ ENCODINGS: { text, crlf }, bytesOf }, value) => text.encode(bytesOf(value)) ?? crlf.encode(bytesOf(value))"
+    )
     assert page.run("core/bytes.js", code, base64.b64encode(data).decode()) == text
+
+
+def test_every_encoding_that_shows_a_value_restores_its_bytes(page):
+    rng = random.Random(2)
+    parts = (b"a", b"\n", b"\r\n", b"\r", b"\0", b"\xff", "\ufeff🐙".encode())
+    values = [list(b"".join(rng.choices(parts, k=rng.choice((0, 1, 2, 3, 90))))) for _ in range(200)]
+    code = """({ ENCODINGS }, all) => all.map((value) => Object.values(ENCODINGS).flatMap(({ encode, decode }) => {
+      const text = encode(Uint8Array.from(value));
+      return text === null ? [] : [[...decode(text)]];
+    }))"""
+    for value, restored in zip(values, page.run("core/bytes.js", code, values), strict=True):
+        assert len(restored) >= 2
+        assert all(one == value for one in restored)

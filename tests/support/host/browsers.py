@@ -39,6 +39,14 @@ class Browser:
         self._browser = browser
 
     @contextmanager
+    def with_back_forward_cache(self) -> Iterator[Browser]:
+        """Start another browser, which keeps a page in memory when its tab leaves it. Playwright turns that off."""
+        with self._browser.browser_type.launch(
+            executable_path=shutil.which("chromium"), args=_FLAGS, ignore_default_args=["--disable-back-forward-cache"]
+        ) as browser:
+            yield Browser(browser)
+
+    @contextmanager
     def tab(self) -> Iterator:
         """Open Playwright's page for any site, whose certificate is not verified."""
         with self._browser.new_context(ignore_https_errors=True) as context:
@@ -66,6 +74,7 @@ class Visit:
     def __init__(self, page, url: str, may_fail: str, may_ask: str, may_open: str = "") -> None:
         self.page = page
         self._url = url
+        self._settings = (url, may_fail, may_ask, may_open)
         self._allowed = (f"{url}/", f"{may_open or url}/", "data:")
         self._problems: list[str] = []
         page.set_default_timeout(WAIT_MS)
@@ -73,6 +82,12 @@ class Visit:
         page.on("dialog", lambda dialog: self._answer(dialog, may_ask))
         page.on("console", lambda message: self._hear(message, may_fail))
         page.on("request", lambda request: self._look(request.url))
+
+    def another_tab(self) -> Visit:
+        """Open another tab of the same person. Its problems count as this one's."""
+        other = Visit(self.page.context.new_page(), *self._settings)
+        other._problems = self._problems
+        return other
 
     def _hear(self, message, may_fail: str) -> None:
         if message.type in ("error", "warning") and not (may_fail and may_fail in f"{message.text} {message.location}"):

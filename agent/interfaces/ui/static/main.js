@@ -5,10 +5,11 @@ import { addressOf, match, partsOf } from "./core/address.js";
 import { draw, h } from "./core/dom.js";
 import { isUnsaved } from "./core/draft.js";
 import { age } from "./core/format.js";
+import { watchToken } from "./core/identity.js";
 import { currentNotices, say } from "./core/notices.js";
 import { Page } from "./core/page.js";
-import { drawWith, redraw } from "./core/redraw.js";
-import { signInAddress } from "./core/session.js";
+import { drawNow, drawWith, redraw } from "./core/redraw.js";
+import { signInAddress, token } from "./core/session.js";
 import { BASE, CALLBACK, settings } from "./core/settings.js";
 import { caller, isOpen, isSignedOut, learn } from "./core/rights.js";
 import { nextScheme, scheme, schemes } from "./core/scheme.js";
@@ -70,7 +71,7 @@ async function open() {
 
 /** @param {Entry} wanted */
 function needsSignIn(wanted) {
-  return wanted.path !== "signin" && isSignedOut() && !caller.staysAnonymous;
+  return wanted.path !== "signin" && caller.isAsked && isSignedOut() && !caller.staysAnonymous;
 }
 
 /** @param {string[]} parts */
@@ -219,6 +220,18 @@ function mayLeave() {
   return !isWriting() || confirm("You have unsaved changes. Leave this page?");
 }
 
+/** Remove the former token's data immediately, also from a hidden tab. Unsaved edits outlast a sign-in, but no sign-out. */
+document.addEventListener("mesh-token", () => {
+  if (page && (entry.path === "signin" || (token() && isWriting()))) {
+    for (const reading of page.readings.values()) reading.end();
+    page.readings.clear();
+  } else {
+    void open();
+  }
+  redraw();
+  drawNow();
+});
+
 /** A screen's data depends on the token. */
 document.addEventListener("mesh-caller", () => {
   if (needsSignIn(entry) && !isWriting()) void open();
@@ -243,5 +256,5 @@ drawWith(() => draw(document.body, view()));
 if (location.pathname === CALLBACK) await (await import("./core/sso.js")).finish();
 const invitation = new URLSearchParams(location.hash.slice(1)).get("invitation"); // browsers do not send a fragment
 if (invitation) await (await import("./core/sso.js")).redeem(invitation);
-void learn();
+void watchToken();
 void open();

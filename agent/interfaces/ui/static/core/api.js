@@ -4,7 +4,7 @@
 import { token } from "./session.js";
 
 /** @typedef {Record<string, string | number | boolean | null | undefined>} Query */
-/** @typedef {{query?: Query, body?: unknown, signal?: AbortSignal, secret?: string, orNone?: boolean}} Options */
+/** @typedef {{query?: Query, body?: unknown, signal?: AbortSignal, secret?: string, orNone?: boolean, isExact?: boolean}} Options */
 /** @typedef {{data: any, index: number, headers: Headers}} Answer */
 
 /** A failed API request. `status` is the HTTP status, or 0 if there was no response. The message is the agent's error text. */
@@ -18,8 +18,9 @@ export class Failure extends Error {
 }
 
 /**
- * Send a request and parse its JSON response. A string `body` is sent unchanged, and any other as JSON. `secret` overrides
- * the signed-in token. With `orNone`, a 404 gives null. Throws Failure, or an AbortError when `signal` aborts.
+ * Send a request and parse its JSON response. A `body` of text or bytes is sent unchanged, and any other as JSON. `secret`
+ * overrides the signed-in token. With `orNone`, a 404 gives null. With `isExact`, a number that JavaScript would alter
+ * becomes an object, which `JSON.stringify` writes as it arrived. Throws Failure, or an AbortError when `signal` aborts.
  * @param {string} method
  * @param {string} path
  * @param {Options} [options]
@@ -33,10 +34,15 @@ export async function request(method, path, options = {}) {
   if (!response.ok) return { data: null, index: indexOf(response), headers: response.headers };
   const isJson = response.headers.get("Content-Type")?.startsWith("application/json");
   return {
-    data: isJson && text ? JSON.parse(text) : text,
+    data: isJson && text ? JSON.parse(text, options.isExact ? exactly : undefined) : text,
     index: indexOf(response),
     headers: response.headers,
   };
+}
+
+/** @param {string} _key @param {unknown} value @param {any} [context] */
+function exactly(_key, value, context) {
+  return typeof value === "number" && String(value) !== context.source ? /** @type {any} */ (JSON).rawJSON(context.source) : value;
 }
 
 /** @param {Response} response */
@@ -71,8 +77,9 @@ export async function* lines(path, options, opened = () => {}) {
 /** @param {string} method @param {string} path @param {Options} options */
 async function send(method, path, { query, body, signal, secret = token(), orNone = false }) {
   const headers = new Headers({ "Cache-Control": "must-revalidate" }); // an outage must show
+  if (/[^ -~]/.test(secret)) throw new Failure(403, "The token has invalid characters, such as curly quotes. Enter only its secret ID.", "malformed_token");
   if (secret) headers.set("X-Consul-Token", secret);
-  const sent = body === undefined || typeof body === "string" ? body : JSON.stringify(body);
+  const sent = body === undefined || typeof body === "string" ? body : body instanceof Uint8Array ? body.slice() : JSON.stringify(body);
   /** @type {Response} */
   let response;
   try {

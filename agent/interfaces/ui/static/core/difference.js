@@ -57,7 +57,9 @@ function middle(old, now) {
 
 /** Render the changed lines with their context. @param {string} before @param {string} after */
 export function differenceView(before, after) {
-  const lines = difference(before, after);
+  const isEndChanged = before && after && before.endsWith("\n") !== after.endsWith("\n");
+  const marked = (/** @type {string} */ text) => (isEndChanged && !text.endsWith("\n") ? `${text}\n⟨no newline at the end⟩` : text);
+  const lines = difference(marked(before), marked(after));
   const near = new Set(lines.flatMap(({ sign }, at) => (sign === " " ? [] : Array.from({ length: 2 * CONTEXT + 1 }, (_, by) => at + by - CONTEXT))));
   if (!near.size) return h("p", { class: "none" }, "No changes.");
   /** @type {import("./dom.js").Content[]} */

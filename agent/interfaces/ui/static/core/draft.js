@@ -1,38 +1,65 @@
 // @ts-check
-/** Editing of a stored text. The editor shows a diff before saving and never silently overwrites a concurrent change. */
+/**
+ * Editing of a stored object. A draft keeps the version that the user saw when the edit began. The diff starts from that
+ * version, and the write is conditional on it, so a concurrent change is never overwritten silently.
+ */
 
 import { Failure } from "./api.js";
 import { differenceView } from "./difference.js";
 import { h } from "./dom.js";
-import { editor, faultsOf } from "./editor.js";
+import { editor, faultList, faultsOf } from "./editor.js";
 import { clock } from "./format.js";
 
 /** @typedef {import("./dom.js").Content} Content */
 /** @typedef {import("./editor.js").Fault} Fault */
 /** @typedef {import("./page.js").Page} Page */
-/** @typedef {{text: string, index: number}} Stored `index`: the ModifyIndex, or 0 if the object does not exist. */
+/** @typedef {{text: string, fields?: Record<string, string>}} Version `fields`: one-line values beside the text, by label. */
+/** @typedef {Version & {index: number}} Stored `index`: the ModifyIndex, or 0 if the object does not exist. */
+/** @typedef {Version & {base: Stored & {isSaved?: boolean}}} Draft `isSaved`: the base is what the user has saved, but its index is from before. */
 /**
- * @typedef {Stored & {base: string, saved?: string}} Draft `base` and `index`: the stored version that the edit started from;
- *   `saved`: text that was saved but has not been read back yet.
+ * @typedef {{
+ *   label: string,
+ *   stored: Stored,
+ *   faults?: Fault[],
+ *   folded?: string,
+ *   isHeld?: boolean,
+ *   isReadOnly?: boolean,
+ *   leaves?: boolean,
+ *   changed?: (draft: Draft) => void,
+ *   more?: Content,
+ *   save: (draft: Draft) => Promise<boolean>,
+ * }} Options `folded`: the title of a collapsed editor, for text that repeats a form above it; `isHeld`: saving is blocked
+ *   for now; `leaves`: saving opens another screen; `changed`: called when the draft or its base changes; `more`: extra
+ *   content to review before saving; `save`: writes with the index of the draft's base and reloads the screen's data, and
+ *   returns false on a write conflict.
  */
 
+const CONFLICT = "Not saved: the stored version has changed since your edit began.";
+
 /**
- * Return the current draft, or the stored text if there are no edits. When a saved text is read back, it becomes the base
- * of any edits that were made in the meantime.
+ * Return the current draft. It moves to a newer stored version only if that loses neither an edit nor a stored change.
  * @param {Page} page @param {Stored} stored @returns {Draft}
  */
-export function draftOf(page, stored) {
-  const { state } = page;
-  const began = { ...stored, base: stored.text };
-  if (state.draft?.saved !== undefined && state.draft.index !== stored.index) {
-    state.draft = state.draft.text === state.draft.saved ? null : { ...began, text: state.draft.text };
-  }
-  return state.draft ?? began;
+export function draftOf({ state: { draft } }, stored) {
+  const unedited = { text: stored.text, fields: stored.fields, base: stored };
+  if (!draft || draft.base.index === stored.index) return draft ?? unedited;
+  if (!isChanged(draft) || (stored.index && isSame(draft, stored))) return unedited;
+  return stored.index && isSame(draft.base, stored) ? { ...draft, base: stored } : draft;
 }
 
-/** Return true if the user has edited the text since it was loaded or last saved. @param {Draft} draft */
-function isChanged({ text, base, saved = base }) {
-  return text !== saved;
+/** Return a version as one text, for comparisons. @param {Version} version */
+function whole({ text, fields = {} }) {
+  return Object.entries(fields).map(([label, value]) => `${label}: ${value}\n`).join("") + text;
+}
+
+/** @param {Version} one @param {Version} other */
+function isSame(one, other) {
+  return whole(one) === whole(other);
+}
+
+/** @param {Draft} draft */
+function isChanged(draft) {
+  return !isSame(draft, draft.base);
 }
 
 /** Return true if leaving the screen would lose edits. @param {Page} page */
@@ -40,90 +67,103 @@ export function isUnsaved({ state: { draft } }) {
   return Boolean(draft) && isChanged(draft);
 }
 
-/**
- * @param {Page} page
- * @param {{
- *   label: string,
- *   stored: Stored,
- *   faults?: Fault[],
- *   folded?: string,
- *   isHeld?: boolean,
- *   isReadOnly?: boolean,
- *   changed?: (text: string) => void,
- *   more?: Content,
- *   save: (text: string, index: number) => Promise<boolean>,
- * }} options `folded`: the title of a collapsed editor, for text that repeats a form above it; `isHeld`: saving is blocked
- *   for now; `more`: extra content to review before saving; `save`: returns false on a write conflict.
- */
-export function drafting(page, { label, stored, faults = [], folded, isHeld = false, isReadOnly, changed, more, save }) {
+/** Change the draft. @param {Page} page @param {Stored} stored @param {Partial<Draft>} values @param {Options["changed"]} [changed] */
+export function write(page, stored, values, changed) {
+  const draft = { ...draftOf(page, stored), ...values };
+  page.change({ draft, refusal: null, saved: null });
+  changed?.(draft);
+}
+
+/** Render the editor with its diff, errors and buttons. @param {Page} page @param {Options} options */
+export function drafting(page, options) {
+  const { label, stored, faults = [], folded, isHeld = false, isReadOnly, leaves, changed, more } = options;
+  const { isSaving, refusal } = page.state;
+  const isLocked = isReadOnly || (isSaving && leaves);
   const draft = draftOf(page, stored);
-  const isOutdated = draft.index !== stored.index && !page.state.isSaving; // during a save, the newer version may be this draft
-  const written = editor({
-    label,
-    value: draft.text,
-    faults: [...faults, ...faultsOf(page.state.refusal ?? "")],
-    isReadOnly,
-    change: (text) => write(page, stored, text, changed),
-  });
+  const isOutdated = draft.base.index !== stored.index && !isSaving; // during a save, the newer version may be this draft
+  const change = (/** @type {Partial<Draft>} */ values) => write(page, stored, values, changed);
+  const errors = faults.length ? faults : faultsOf(refusal ?? "");
+  const atLines = folded ? [] : errors.filter(({ line }) => line > 0);
+  const written = editor({ label, value: draft.text, faults: atLines, isReadOnly: isLocked, change: (text) => change({ text }) });
   return [
+    draft.fields && h("p", { class: "fields" }, Object.entries(draft.fields).map(([field, value]) =>
+      h("label", { key: field }, field, h("input", {
+        value,
+        readonly: isLocked,
+        autocomplete: "off",
+        spellcheck: "false",
+        oninput: (/** @type {any} */ event) => change({ fields: { ...draft.fields, [field]: event.target.value } }),
+      })),
+    )),
     folded ? h("details", null, h("summary", null, folded), written) : written,
-    isOutdated && conflict(page, draft, stored),
-    isChanged(draft) && [h("h2", null, "Unsaved changes"), differenceView(draft.saved ?? draft.base, draft.text), more],
-    !isReadOnly && buttons(page, stored, { isDone: !isChanged(draft) && (stored.index > 0 || draft.saved !== undefined), isHeld: isHeld || isOutdated || faults.length > 0, save }),
+    isOutdated && conflict(page, draft, stored, () => change({ base: stored })),
+    isChanged(draft) && [h("h2", null, "Unsaved changes"), differenceView(whole(draft.base), whole(draft)), !isOutdated && !faults.length && more],
+    h("div", { role: "alert" }, faultList([
+      ...(atLines.length ? [{ line: 0, text: "Fix the marked lines before saving." }] : []),
+      ...errors.filter((fault) => !atLines.includes(fault)).map(({ text }) => ({ line: 0, text })),
+    ])),
+    !isReadOnly && buttons(page, options, isHeld || isOutdated || faults.length > 0),
   ];
 }
 
 /**
- * Replace the text of the draft.
- * @param {Page} page @param {Stored} stored @param {string} text @param {(text: string) => void} [changed]
- */
-export function write(page, stored, text, changed) {
-  page.change({ draft: { ...draftOf(page, stored), text }, refusal: null, saved: null });
-  changed?.(text);
-}
-
-/**
  * Render the buttons that save or discard the draft. The save button never gets `disabled`, because it would lose focus.
- * @param {Page} page @param {Stored} stored
- * @param {{isDone: boolean, isHeld: boolean, save: (text: string, index: number) => Promise<boolean>}} options
+ * @param {Page} page @param {Options} options @param {boolean} isHeld
  */
-function buttons(page, stored, { isDone, isHeld, save }) {
+function buttons(page, options, isHeld) {
   const { isSaving, saved } = page.state;
-  const isIdle = isDone || isHeld || isSaving;
-  const act = async () => {
-    const { text, index } = draftOf(page, stored); // may be newer than the rendered draft
-    if (isIdle || page.state.isSaving) return;
-    page.change({ isSaving: true, refusal: null });
-    try {
-      // On a conflict, the blocking query delivers the newer version, and the editor then shows the conflict.
-      if (await save(text, index)) page.change({ draft: { ...draftOf(page, stored), saved: text }, saved: new Date() });
-    } catch (error) {
-      if (!(error instanceof Failure)) throw error;
-      page.change({ refusal: error.message });
-    } finally {
-      page.change({ isSaving: false });
-    }
-  };
+  const hasEdits = isChanged(draftOf(page, options.stored));
+  const isIdle = (!hasEdits && (options.stored.index > 0 || saved)) || isHeld || isSaving;
   return h(
     "p",
     { class: "buttons" },
-    h("button", { type: "button", class: "main", "aria-disabled": String(Boolean(isIdle)), onclick: act }, isSaving ? "Saving…" : "Save"),
-    !isDone && !isSaving && h("button", { type: "button", onclick: () => page.change({ draft: null, refusal: null }) }, "Discard changes"),
+    h("button", { type: "button", class: "main", "aria-disabled": String(Boolean(isIdle)), onclick: () => isIdle || submit(page, options) }, isSaving ? "Saving…" : "Save"),
+    hasEdits && !isSaving && h("button", { type: "button", onclick: () => discard(page) }, "Discard changes"),
     h("span", { role: "status" }, saved && `Saved at ${clock(saved)}`),
   );
 }
 
-/** @param {Page} page @param {Draft} draft @param {Stored} stored */
-function conflict(page, draft, stored) {
-  const keep = () => page.change({ draft: { ...draft, base: stored.text, index: stored.index } });
+/** @param {Page} page @param {Options} options */
+async function submit(page, { stored, save, changed }) {
+  if (page.state.isSaving) return;
+  const draft = draftOf(page, stored);
+  page.change({ draft, isSaving: true, refusal: null });
+  try {
+    if (!(await save(draft))) throw new Failure(409, CONFLICT);
+    const isReadBack = [...page.readings.values()].every(({ read, failure }) => read.isMinor || !failure);
+    if (isReadBack && isSame(page.state.draft ?? draft, draft)) {
+      page.change({ draft: null, saved: new Date() });
+    } else {
+      // The agent does not return the new index. Only its contents show that a newer version is this write.
+      const next = { ...(page.state.draft ?? draft), base: { text: draft.text, fields: draft.fields, index: draft.base.index, isSaved: true } };
+      page.change({ draft: next, saved: isChanged(next) ? null : new Date() });
+      changed?.(next);
+    }
+  } catch (error) {
+    if (!(error instanceof Failure)) throw error;
+    page.change({ refusal: error.status ? error.message : `${error.message}, so the change may not be saved. Try again.` });
+  } finally {
+    page.change({ isSaving: false });
+  }
+}
+
+/** @param {Page} page */
+function discard(page) {
+  page.change({ draft: null, refusal: null });
+}
+
+/** @param {Page} page @param {Draft} draft @param {Stored} stored @param {() => void} keep */
+function conflict(page, draft, stored, keep) {
+  const { index, isSaved } = draft.base;
+  const change = isSaved ? "The stored version differs from what you saved:" : `Someone else ${index ? "changed" : "created"} this while you were editing. Their change:`;
   return h(
     "div",
     { class: "notice warning", role: "alert" },
-    h("p", null, stored.index ? "Someone else changed this while you were editing. Their change:" : "Someone else deleted this while you were editing."),
-    stored.index > 0 && differenceView(draft.base, stored.text),
+    h("p", null, stored.index ? change : "Someone else deleted this while you were editing."),
+    stored.index > 0 && differenceView(whole(draft.base), whole(stored)),
     h("p", { class: "buttons" },
       h("button", { type: "button", onclick: keep }, "Keep my version"),
-      h("button", { type: "button", onclick: () => page.change({ draft: null }) }, "Use their version"),
+      h("button", { type: "button", onclick: () => discard(page) }, "Use their version"),
     ),
   );
 }

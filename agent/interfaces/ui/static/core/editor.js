@@ -50,15 +50,15 @@ export function editor({ label, value, faults = [], isReadOnly = false, change }
         oninput: (/** @type {any} */ event) => change?.(event.target.value),
       }),
     ),
-    h(
-      "div",
-      { role: "status" },
-      faults.length > 0 &&
-        h("ul", { class: "faults" }, faults.map(({ line, text }) =>
-          h("li", null, line > 0 && [h("button", { type: "button", onclick: (/** @type {any} */ event) => show(event.target, line) }, `Line ${line}`), " "], visible(text)),
-        )),
-    ),
+    h("div", { role: "status" }, faultList(faults)),
   );
+}
+
+/** Render errors. One with a line has a button that selects it, which works only inside an editor. @param {Fault[]} faults */
+export function faultList(faults) {
+  return faults.length > 0 && h("ul", { class: "faults" }, faults.map(({ line, text }) =>
+    h("li", null, line > 0 && [h("button", { type: "button", onclick: (/** @type {any} */ event) => show(event.target, line) }, `Line ${line}`), " "], visible(text)),
+  ));
 }
 
 /** Render the line numbers with as few elements as possible. @param {number} count @param {Set<number>} wrong */

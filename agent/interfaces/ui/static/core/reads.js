@@ -11,7 +11,7 @@ import { redraw } from "./redraw.js";
 import { endPauses, pause, seen, whenLeft } from "./tab.js";
 
 /** @typedef {import("./api.js").Query} Query */
-/** @typedef {{path: string, query?: Query, every: number, isLive: boolean, isMinor?: boolean, isRemote?: boolean, orNone?: boolean, method?: string, body?: unknown}} Read */
+/** @typedef {{path: string, query?: Query, every: number, isLive: boolean, isMinor?: boolean, isRemote?: boolean, orNone?: boolean, isExact?: boolean, method?: string, body?: unknown}} Read */
 
 const WAIT = "50s"; // with the server's jitter, still below the 60 s timeout that is common in proxies
 const PAUSE_MS = 2000;
@@ -60,6 +60,11 @@ export function remote(read) {
 /** Make a read return null if the object does not exist. @param {Read} read @returns {Read} */
 export function orNone(read) {
   return { ...read, orNone: true };
+}
+
+/** Make a read keep every number as it arrived, for an editor that writes it back. @param {Read} read @returns {Read} */
+export function exact(read) {
+  return { ...read, isExact: true };
 }
 
 /** Clear the cache. Call this when the token changes. */
@@ -113,7 +118,7 @@ export class Reading {
 
   async #run() {
     const over = this.#over.signal;
-    const { path, query, isLive, isRemote, orNone, method = "GET", body } = this.read;
+    const { path, query, isLive, isRemote, orNone, isExact, method = "GET", body } = this.read;
     let index = 0;
     let failures = 0;
     let pauseMs = this.read.every * 1000;
@@ -125,7 +130,7 @@ export class Reading {
       try {
         const waiting = isLive && index ? { index, wait: WAIT } : {};
         const signal = this.#asking.signal;
-        const answer = await request(method, path, { query: { ...query, ...waiting }, signal, orNone, body });
+        const answer = await request(method, path, { query: { ...query, ...waiting }, signal, orNone, isExact, body });
         if (over.aborted) return;
         failures = 0;
         if (isLive && !index) pauseMs = Math.min(Math.max(PAUSE_MS, SHARE * (performance.now() - began)), PAUSE_MS_MAX);
@@ -145,6 +150,7 @@ export class Reading {
         index = 0;
         failures += 1;
         this.failure = error;
+        if (error.status === 403) kept.delete(this.name);
         this.#tell();
         if (!isRemote) noteFailure(error);
         redraw();
@@ -170,7 +176,7 @@ export class Reading {
 
 /** Return a key that is equal for identical reads. @param {Read} read */
 export function nameOf(read) {
-  return JSON.stringify([read.path, read.query ?? {}, read.every, read.body]);
+  return JSON.stringify([read.path, read.query ?? {}, read.every, read.body, read.isExact]);
 }
 
 /** @param {Failure} error @param {number} failures */

@@ -28,7 +28,8 @@ function drawOnce() {
   else drawNow();
 }
 
-function drawNow() {
+/** Render now if a render is scheduled. */
+export function drawNow() {
   if (!isAsked) return;
   isAsked = false;
   drawAll();

@@ -3,7 +3,7 @@
 
 import { Failure, request } from "./api.js";
 import { say, silence } from "./notices.js";
-import { minor, posted } from "./reads.js";
+import { forget, minor, posted } from "./reads.js";
 import { signInAddress, token } from "./session.js";
 
 /** @typedef {"acl" | "agent" | "intention" | "key" | "mesh" | "node" | "operator" | "peering" | "service" | "session"} Resource */
@@ -11,6 +11,7 @@ import { signInAddress, token } from "./session.js";
 /** @type {Resource[]} */
 const RESOURCES = ["acl", "agent", "intention", "key", "mesh", "node", "operator", "peering", "service", "session"];
 const LEVELS = ["read", "write"];
+const ANY_SERVICE = { Resource: "service", Access: "write", Any: true };
 const RETRY_MS = 5000;
 
 /**
@@ -28,22 +29,20 @@ export const caller = {
 
 /** Reload the ACL state and dispatch an event on the document. Called at startup and when the token changes. */
 export async function learn() {
+  const secret = token();
   try {
-    const { data } = await request("GET", "/v1/acl/mode");
+    const found = await lookUp(secret);
+    if (secret !== token()) return; // the lookup of the new token follows
+    Object.assign(caller, found);
     silence("caller");
-    if (data.Mode !== "off") {
-      caller.self = token() ? (await request("GET", "/v1/acl/token/self")).data : null;
-      const asked = RESOURCES.flatMap((Resource) => LEVELS.map((Access) => ({ Resource, Access })));
-      const answer = await request("POST", "/v1/internal/acl/authorize", { body: asked });
-      caller.allowed = new Set(answer.data.filter((/** @type {any} */ one) => one.Allow).map(nameOf));
-    }
-    caller.mode = data.Mode;
-    if (data.Mode === "deny" && !caller.self) {
+    if (found.mode === "deny" && !found.self) {
       say("caller", { tone: "calm", text: "You are not signed in, so you see only what anonymous users may read.", action: { text: "Sign in", href: signInAddress() } });
     }
   } catch (error) {
     if (!(error instanceof Failure)) throw error;
+    if (secret !== token()) return;
     if (error.status === 403) {
+      forget();
       Object.assign(caller, { mode: "deny", self: null, allowed: new Set() });
       say("token", { tone: "warning", text: "Your token is invalid. It may have expired or been deleted.", action: { text: "Sign in with another token", href: signInAddress() } });
     } else {
@@ -52,6 +51,21 @@ export async function learn() {
   }
   caller.isAsked = true;
   document.dispatchEvent(new Event("mesh-caller"));
+}
+
+/** @param {string} secret */
+async function lookUp(secret) {
+  const mode = (await request("GET", "/v1/acl/mode", { secret })).data.Mode;
+  if (mode === "off") return { mode };
+  const self = secret ? (await request("GET", "/v1/acl/token/self", { secret })).data : null;
+  const asked = [...RESOURCES.flatMap((Resource) => LEVELS.map((Access) => ({ Resource, Access }))), ANY_SERVICE];
+  const { data } = await request("POST", "/v1/internal/acl/authorize", { body: asked, secret });
+  return { mode, self, allowed: new Set(asked.filter((_, at) => data[at].Allow).map(nameOf)) };
+}
+
+/** Return true if the user may write at least one service, and with it that service's config entries and resources. */
+export function ownsServices() {
+  return caller.isAsked && (caller.mode !== "deny" || caller.allowed.has(nameOf(ANY_SERVICE)));
 }
 
 /**
@@ -85,7 +99,7 @@ export function isOpen() {
   return caller.mode === "off";
 }
 
-/** @param {{Resource: string, Access: string}} right */
-function nameOf({ Resource, Access }) {
-  return `${Resource}:${Access}`;
+/** @param {{Resource: string, Access: string, Any?: boolean}} right */
+function nameOf({ Resource, Access, Any }) {
+  return `${Any ? "any " : ""}${Resource}:${Access}`;
 }

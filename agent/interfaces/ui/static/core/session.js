@@ -2,26 +2,39 @@
 /**
  * Storage of the user's ACL token: per tab, or per browser if the user chooses to stay signed in. The token is never put
  * in a URL or a cookie, because cookies are also sent to every other server on the same host.
+ *
+ * A tab cannot clear the storage of other tabs, and a frozen or unloaded tab gets no messages. A tab's token is therefore
+ * valid only in the browser's epoch in which it was stored, and a sign-out starts a new epoch.
  */
 
 import { addressOf, partsOf } from "./address.js";
 import { settings } from "./settings.js";
 
 const KEY = "mesh.token";
+const EPOCH = "mesh.epoch";
 
 /** Return the token, or an empty string if there is none. */
 export function token() {
+  if (sessionStorage.getItem(EPOCH) !== localStorage.getItem(EPOCH)) sessionStorage.removeItem(KEY);
   return sessionStorage.getItem(KEY) ?? localStorage.getItem(KEY) ?? "";
 }
 
-/** @param {string} secret @param {{stay: boolean}} options */
+/** Sign in every tab if `stay` is true. Otherwise sign in this tab, and remove the browser's token. @param {string} secret @param {{stay: boolean}} options */
 export function signIn(secret, { stay }) {
-  signOut();
-  (stay ? localStorage : sessionStorage).setItem(KEY, secret);
+  if (stay) {
+    localStorage.setItem(KEY, secret);
+    startEpoch();
+  } else {
+    signInTab(secret);
+    localStorage.removeItem(KEY);
+  }
 }
 
 /** Sign in this tab, and leave the token of the other tabs alone. @param {string} secret */
 export function signInTab(secret) {
+  const epoch = localStorage.getItem(EPOCH);
+  if (epoch === null) sessionStorage.removeItem(EPOCH);
+  else sessionStorage.setItem(EPOCH, epoch);
   sessionStorage.setItem(KEY, secret);
 }
 
@@ -31,8 +44,13 @@ export function signInAddress() {
   return addressOf(datacenter, ["signin"], { back: screen === "signin" ? null : location.pathname + location.search });
 }
 
-/** Remove the token from this browser. The token itself stays valid. */
+/** Remove the tokens from every tab of this browser. They stay valid. */
 export function signOut() {
-  sessionStorage.removeItem(KEY);
   localStorage.removeItem(KEY);
+  startEpoch();
+}
+
+function startEpoch() {
+  sessionStorage.removeItem(KEY);
+  localStorage.setItem(EPOCH, crypto.getRandomValues(new Uint32Array(2)).join("-"));
 }

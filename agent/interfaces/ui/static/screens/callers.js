@@ -12,9 +12,11 @@ import { mayWrite, right } from "../core/rights.js";
 import { settings } from "../core/settings.js";
 import { name, short, visible } from "../core/text.js";
 import { callerName, sourceOf, splitCaller, verdictsRead } from "../core/verdicts.js";
-import { bypasses, isAudited, saying, authorsOf, sourceText } from "./intentions.js";
+import { bypasses, hasStraySpace, isAudited, saying, authorsOf, sourceText } from "./intentions.js";
+import { learningNotice, learningRead } from "./observed.js";
 
 /** @typedef {import("../core/dom.js").Content} Content */
+/** @typedef {import("../core/draft.js").Draft} Draft */
 /** @typedef {import("../core/page.js").Page} Page */
 /** @typedef {import("../core/verdicts.js").Intention} Intention */
 /** @typedef {{Name: string, Peer?: string, Action?: string, Description?: string, Permissions?: unknown[]}} Source */
@@ -28,7 +30,7 @@ const CHANGES = { cut: "✖ would be denied", "may-cut": "▲ may be denied", op
 export const screen = {
   title: ({ params }) => `Intentions for ${params.service === "*" ? "all services" : short(params.service)}`,
   // Both lists are read in full, so a missing entry is not an error and names can be matched case-insensitively.
-  reads: ({ params }) => ({ right: right("intention", params.service), verdicts: verdictsRead([], [params.service]), entries: live("/v1/config/service-intentions"), rules: live("/v1/connect/intentions", { implied: "true" }) }),
+  reads: ({ params }) => ({ right: right("intention", params.service), learning: learningRead(), verdicts: verdictsRead(["*"], [params.service]), entries: live("/v1/config/service-intentions"), rules: live("/v1/connect/intentions", { implied: "true" }) }),
   view,
 };
 
@@ -39,13 +41,14 @@ function view(page) {
   if (!entry && page.isPartial() && !mayWrite(page)) return h("p", { class: "none" }, "No intentions that your token may read.");
   const stored = { text: textOf(entry), index: entry?.ModifyIndex ?? 0 };
   const draft = draftOf(page, stored);
-  const change = (/** @type {string} */ text) => later(page, "tried", () => tried(page, text));
+  const change = (/** @type {Draft} */ { text, base }) => later(page, "tried", async () => ({ text, base: base.text, ...(await tried(page, text)) }));
   const isReadOnly = !mayWrite(page);
   const { tried: result } = page.state;
-  const isTried = result?.text === draft.text;
+  const isTried = result?.text === draft.text && result.base === draft.base.text;
   return [
+    learningNotice(page),
     bypasses(page),
-    form(page, draft.text, isReadOnly, (sources) => write(page, stored, written(sources), change)),
+    form(page, draft.text, isReadOnly, (sources) => write(page, stored, { text: written(sources) }, change)),
     otherAuthors(page),
     wider(page),
     drafting(page, {
@@ -57,7 +60,7 @@ function view(page) {
       isReadOnly,
       changed: change,
       more: isTried ? consequences(result) : h("p", { class: "none", "aria-busy": "true" }, "Checking against the traffic of the last 15 minutes…"),
-      save: (text, index) => save(page, text, index, entry),
+      save: ({ text, base }) => save(page, text, base.index, entry),
     }),
   ];
 }
@@ -129,8 +132,8 @@ function caller(source, { isAsked, isAudited, isReadOnly }, set, remove) {
   return h(
     "li",
     { class: isAsked ? "asked" : undefined },
-    h("label", null, "Source (* for any)", h("input", { value: String(source.Name ?? ""), readonly: isReadOnly, autocomplete: "off", spellcheck: "false", oninput: (/** @type {any} */ event) => set({ Name: event.target.value }) })),
-    h("label", null, "Peer (empty for local)", h("input", { value: String(source.Peer ?? ""), readonly: isReadOnly, autocomplete: "off", spellcheck: "false", oninput: (/** @type {any} */ event) => set({ Peer: event.target.value || undefined }) })),
+    h("label", null, "Source (* for any)", h("input", { value: String(source.Name ?? ""), readonly: isReadOnly, autocomplete: "off", spellcheck: "false", oninput: (/** @type {any} */ event) => set({ Name: event.target.value.trim() }) })),
+    h("label", null, "Peer (empty for local)", h("input", { value: String(source.Peer ?? ""), readonly: isReadOnly, autocomplete: "off", spellcheck: "false", oninput: (/** @type {any} */ event) => set({ Peer: event.target.value.trim() || undefined }) })),
     count
       ? h("span", null, `${counted(count, "L7 permission")} (see the JSON below)`)
       : h("label", null, "Action", h(
@@ -140,6 +143,7 @@ function caller(source, { isAsked, isAudited, isReadOnly }, set, remove) {
           h("option", { value: "deny" }, "✖ Deny"),
         )),
     h("label", null, "Description", h("input", { value: String(source.Description ?? ""), readonly: isReadOnly, oninput: (/** @type {any} */ event) => set({ Description: event.target.value || undefined }) })),
+    hasStraySpace(String(source.Name ?? "")) && h("p", { class: "audited" }, "▲ This name begins or ends with a space, so it matches no caller."),
     isAudited && h("p", { class: "audited" }, "▲ Audit mode: calls that this intention would deny are counted but allowed."),
     !isReadOnly && h("button", { type: "button", "aria-label": `Remove the intention for ${short(nameOf(source))}`, onclick: remove }, "Remove"),
   );
@@ -156,8 +160,15 @@ function wider(page) {
     implied.length > 0 && ["Containers in a shared network: ", implied.map((rule, at) => [at > 0 && "; ", sourceText(rule), `: ${saying(rule)}`]), ".", h("br", null)],
     found.length
       ? ["For sources not listed above: ", found.map((rule, at) => [at > 0 && "; ", sourceText(rule), ` → any service: ${saying(rule)}`]), ". ", h("a", { href: page.link(["intentions", "*"]) }, "Edit")]
-      : `Sources not listed above are ${settings.intentions === "deny" ? "denied" : "allowed"} by the default policy.`,
+      : byDefault(page),
   );
+}
+
+/** Describe what happens to a caller that no intention names. @param {Page} page */
+function byDefault(page) {
+  const policy = `The default policy ${settings.intentions === "deny" ? "denies" : "allows"} sources that are not listed above`;
+  const isSuspended = settings.intentions === "deny" && page.answers.verdicts?.[0].Outcomes[0] === "audit";
+  return isSuspended ? `${policy}, but they are allowed for now, by learning or audit mode.` : `${policy}.`;
 }
 
 // -- dry run
@@ -172,17 +183,16 @@ async function tried(page, text) {
   try {
     if (!read(text)) throw new Failure(400, "Expected a JSON array of sources.");
     const { data } = await page.ask("PUT", "/v1/connect/intentions/dry-run", { query: { since: SINCE }, body: [entryOf(page, text)] });
-    return { text, faults: [], report: data };
+    return { faults: [], report: data };
   } catch (error) {
     if (!(error instanceof Failure)) throw error;
-    const isHidden = error.status === 403; // a user who cannot read traffic may still write intentions
-    return { text, faults: isHidden ? [] : faultsOf(error.message), problem: isHidden ? error.message : "" };
+    // Other failures block nothing: a user who cannot read traffic may still write intentions, and an outage passes.
+    return error.status === 400 ? { faults: faultsOf(error.message) } : { faults: [], problem: error.message };
   }
 }
 
-/** @param {{faults: unknown[], report?: any, problem?: string}} result @returns {Content} */
-function consequences({ faults, report, problem }) {
-  if (faults.length) return null;
+/** @param {{report?: any, problem?: string}} result @returns {Content} */
+function consequences({ report, problem }) {
   if (!report) return h("p", { class: "notice warning" }, `Cannot preview the effect on traffic: ${problem}`);
   const touched = report.Edges.filter((/** @type {any} */ edge) => edge.Change !== "none");
   // The report also lists the traffic of services that the change cannot affect.
@@ -218,8 +228,9 @@ function consequences({ faults, report, problem }) {
 /** @param {Page} page @param {string} text @param {number} index @param {any} entry */
 async function save(page, text, index, entry) {
   const sources = read(text);
+  if (!index && sources?.length === 0) throw new Failure(400, "Add a source before saving.");
   const path = `/v1/config/service-intentions/${part(page.params.service)}`;
   if (sources?.length === 0) return (await page.send("DELETE", path, { query: { cas: index } })).data;
-  const body = { ...entryOf(page, text), Meta: entry?.Meta, JWT: entry?.JWT };
+  const body = { ...entryOf(page, text), Name: entry?.Name ?? page.params.service, Meta: entry?.Meta, JWT: entry?.JWT };
   return (await page.send("PUT", "/v1/config", { query: { cas: index }, body })).data;
 }

@@ -93,7 +93,12 @@ export function sourceText(rule) {
 
 /** @param {string} service */
 function all(service) {
-  return service === "*" ? "* (any service)" : service;
+  return service === "*" ? "* (any service)" : hasStraySpace(service) ? `“${service}” (has a stray space, so it matches nothing)` : service;
+}
+
+/** Return true for a name that an earlier release has stored with a space at either end. @param {string} service */
+export function hasStraySpace(service) {
+  return service !== service.trim();
 }
 
 /** Return the names of all services, and the sources and destinations that match the search. @param {Page} page */

@@ -1,17 +1,18 @@
 // @ts-check
 /** The KV browser: keys by folder, and the value of one key. */
 
-import { bytesOf, dump, textOf } from "../core/bytes.js";
-import { part } from "../core/api.js";
+import { Failure, part } from "../core/api.js";
+import { bytesOf } from "../core/bytes.js";
 import { h } from "../core/dom.js";
-import { drafting } from "../core/draft.js";
+import { faultList, faultsOf } from "../core/editor.js";
 import { bytes as size } from "../core/format.js";
 import { facts } from "../core/parts.js";
-import { live, minor, orNone } from "../core/reads.js";
+import { exact, live, orNone } from "../core/reads.js";
 import { removal } from "../core/removal.js";
 import { may, mayWrite, right } from "../core/rights.js";
 import { table } from "../core/table.js";
 import { name, short } from "../core/text.js";
+import { valueEditor } from "../core/value.js";
 
 /** @typedef {import("../core/page.js").Page} Page */
 
@@ -19,14 +20,12 @@ import { name, short } from "../core/text.js";
 export const screen = {
   title: (page) => (keyOf(page) ? short(keyOf(page)) : "Key/Value"),
   reads: (page) => {
-    const path = `/v1/kv/${part(keyOf(page))}`;
+    const path = pathOf(keyOf(page));
     const own = { right: right("key", keyOf(page)) };
-    if (page.query.has("new")) return own;
-    if (isFolder(keyOf(page))) return { ...own, keys: orNone(live(path, { keys: true, separator: "/" })) };
-    const key = orNone(live(path));
-    return { ...own, key: page.state.isSaving ? minor(key) : key }; // keep the editor visible while a new key is saved
+    if (isListing(page)) return { ...own, keys: orNone(live(path, { keys: true, separator: "/" })) };
+    return { ...own, key: exact(orNone(live(path))) };
   },
-  view: (page) => [way(page), isFolder(keyOf(page)) ? folder(page) : entry(page)],
+  view: (page) => [way(page), isListing(page) ? folder(page) : entry(page)],
 };
 
 /**
@@ -49,6 +48,16 @@ function isFolder(key) {
   return key === "" || key.endsWith("/");
 }
 
+/** Return true if the screen lists a folder. A folder can also be a key with a value. @param {Page} page */
+function isListing(page) {
+  return isFolder(keyOf(page)) && !page.query.has("value");
+}
+
+/** @param {string} key */
+function pathOf(key) {
+  return `/v1/kv/${part(key)}`;
+}
+
 /** Render breadcrumbs for the parent folders. @param {Page} page */
 function way(page) {
   const key = keyOf(page);
@@ -65,7 +74,8 @@ function way(page) {
 /** @param {Page} page */
 function folder(page) {
   const prefix = keyOf(page);
-  const rows = /** @type {string[]} */ (page.answers.keys ?? []).map((key) => ({ key }));
+  const keys = /** @type {string[]} */ (page.answers.keys ?? []);
+  const rows = keys.filter((key) => key !== prefix).map((key) => ({ key }));
   return [
     adding(page, prefix),
     table(page, {
@@ -73,25 +83,26 @@ function folder(page) {
       rows,
       key: ({ key }) => key,
       text: ({ key }) => key,
-      none: !may("key") ? "No keys that your token may read." : prefix ? "No keys in this folder." : "No keys yet.",
+      none: keys.length ? "No keys in this folder." : !may("key") ? "No keys that your token may read." : prefix ? "This folder does not exist. Creating a key in it creates it." : "No keys yet.",
       columns: [
         {
           title: "Name",
           by: ({ key }) => key,
           cell: ({ key }) => [
-            h("a", { href: page.link(["kv", key]) }, name(key.slice(prefix.length) || key)),
+            h("a", { href: page.link(["kv", key]) }, name(key.slice(prefix.length))),
             isFolder(key) && h("span", { class: "unseen" }, " (folder)"),
           ],
         },
       ],
     }),
-    prefix && rows.length > 0 && mayWrite(page) &&
+    keys.includes(prefix) && h("p", null, h("a", { href: page.link(["kv", prefix], { value: "yes" }) }, "Open this folder’s own value")),
+    prefix && keys.length > 0 && mayWrite(page) &&
       removal(page, {
         what: "folder",
         name: prefix,
         note: "This deletes every key with this prefix.",
         act: async () => {
-          await page.ask("DELETE", `/v1/kv/${part(prefix)}`, { query: { recurse: true } });
+          await page.ask("DELETE", pathOf(prefix), { query: { recurse: true } });
           page.go(["kv", above(prefix)]);
         },
       }),
@@ -100,58 +111,75 @@ function folder(page) {
 
 /** @param {Page} page @param {string} prefix */
 function adding(page, prefix) {
-  const { wanted = "" } = page.state;
+  const { wanted = "", refusal } = page.state;
   return h(
-    "p",
-    { class: "tools" },
-    h("input", {
-      "aria-label": "Name of a new key",
-      placeholder: "New key",
-      value: wanted,
-      oninput: (/** @type {any} */ event) => page.change({ wanted: event.target.value }),
-    }),
-    wanted.trim() && h("a", { class: "button", href: page.link(["kv", prefix + wanted.trim()], { new: "yes" }) }, "Create"),
+    "form",
+    { onsubmit: (/** @type {Event} */ event) => create(event, page, prefix) },
+    h("p", { class: "tools" },
+      h("input", {
+        "aria-label": "Name of a new key",
+        "aria-invalid": refusal ? "true" : undefined,
+        placeholder: "New key, or folder/",
+        value: wanted,
+        autocomplete: "off",
+        oninput: (/** @type {any} */ event) => page.change({ wanted: event.target.value, refusal: null }),
+      }),
+      h("button", null, "Create"),
+    ),
+    h("div", { role: "alert" }, faultList(faultsOf(refusal ?? ""))),
   );
+}
+
+/** Open the editor of a key, or store an empty folder. What exists is only opened. @param {Event} event @param {Page} page @param {string} prefix */
+async function create(event, page, prefix) {
+  event.preventDefault();
+  const typed = String(page.state.wanted ?? "").split("/").map((segment) => segment.trim()).join("/");
+  const key = prefix + typed;
+  try {
+    // The agent rejects these names too, but a browser resolves . and .. before it sends a request.
+    if (!typed) throw new Failure(400, "Enter the name of a key, or of a folder with a final slash.");
+    if (typed.replace(/\/$/, "").split("/").some((segment) => /^\.{0,2}$/.test(segment))) {
+      throw new Failure(400, "A name cannot begin with a slash, and its parts cannot be empty, “.” or “..”.");
+    }
+    if (isFolder(key) && !(await page.ask("GET", pathOf(key), { query: { keys: true, separator: "/" }, orNone: true })).data) {
+      await page.ask("PUT", pathOf(key), { query: { cas: 0 } });
+    }
+    page.go(["kv", key]);
+  } catch (error) {
+    if (!(error instanceof Failure)) throw error;
+    page.change({ refusal: error.message });
+  }
 }
 
 /** @param {Page} page */
 function entry(page) {
   const key = keyOf(page);
   const [found] = page.answers.key ?? [];
-  const bytes = bytesOf(found?.Value ?? null);
-  const { text = null, newline = "\n" } = textOf(bytes) ?? {};
-  const stored = { text: text ?? "", index: found?.ModifyIndex ?? 0 };
-  const save = async (/** @type {string} */ value, /** @type {number} */ index) => {
-    const { data } = await page.ask("PUT", `/v1/kv/${part(key)}`, { query: { cas: index, flags: found?.Flags }, body: value.replaceAll("\n", newline) });
-    page.set({ new: null });
-    await page.refresh();
-    return data;
-  };
   return [
     found
       ? facts([
-          ["Size", size(bytes.length)],
-          ["Line endings", newline !== "\n" && "CRLF"],
-          ["Flags", found.Flags || null],
+          ["Size", size(bytesOf(found.Value).length)],
           ["Locked by session", found.Session && h("a", { href: page.link(["sessions"], { filter: found.Session }) }, found.Session)],
           ["Lock index", found.LockIndex || null],
           ["Modify index", found.ModifyIndex],
         ])
-      : h("p", { class: "none" }, "This key does not exist. Saving creates it. ", h("a", { href: page.link(["kv", `${key}/`]) }, "Open the folder with this name")),
+      : h("p", { class: "none" }, "This key does not exist. Saving creates it. ", h("a", { href: page.link(["kv", isFolder(key) ? key : `${key}/`]) }, "Open the folder with this name")),
     found?.Session && h("p", { class: "notice warning" }, "This key is locked. Locks are advisory: saving changes the value even though the lock holder may rely on it."),
-    text === null && [
-      h("p", null, "The value cannot be edited as text. Its first bytes are shown here. Saving text below replaces it."),
-      h("pre", { class: "bytes", tabindex: "0", role: "region", "aria-label": "Bytes" }, dump(bytes)),
-    ],
-    drafting(page, { label: `Value of ${short(key)}`, stored, isReadOnly: !mayWrite(page), save }),
+    valueEditor(page, {
+      label: `Value of ${short(key)}`,
+      file: key.slice(above(key).length),
+      pair: found,
+      isReadOnly: !mayWrite(page),
+      save: async (body, flags, cas) => (await page.send("PUT", pathOf(key), { query: { cas, flags }, body })).data,
+    }),
     found && mayWrite(page) &&
       removal(page, {
         what: "key",
         name: key,
         act: async () => {
-          const { data } = await page.ask("DELETE", `/v1/kv/${part(key)}`, { query: { cas: found.ModifyIndex } });
-          if (data) page.go(["kv", above(key)]);
-          else page.change({ refusal: "Not deleted: someone else changed the key in the meantime." });
+          const { data } = await page.ask("DELETE", pathOf(key), { query: { cas: found.ModifyIndex } });
+          if (!data) throw new Failure(409, "Not deleted: someone else changed the key in the meantime.");
+          page.go(["kv", above(key)]);
         },
       }),
   ];

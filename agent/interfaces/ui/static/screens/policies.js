@@ -3,7 +3,7 @@
 
 import { part } from "../core/api.js";
 import { h } from "../core/dom.js";
-import { drafting } from "../core/draft.js";
+import { drafting, isUnsaved } from "../core/draft.js";
 import { live, orNone } from "../core/reads.js";
 import { removal } from "../core/removal.js";
 import { may } from "../core/rights.js";
@@ -26,7 +26,6 @@ node_prefix "" {
 export const screen = {
   title: (page) => (page.params.id === "create" ? "New policy" : page.params.id ? short(page.answers?.policy?.Name ?? "Policy") : "Policies"),
   reads: ({ params: { id } }) => (id === "create" ? {} : id ? { policy: orNone(live(`/v1/acl/policy/${part(id)}`)) } : { policies: live("/v1/acl/policies") }),
-  isBegun: ({ state: { title, made } }) => !made && Boolean(title),
   view: (page) => (page.params.id ? one(page) : [access(page, "policies"), all(page)]),
 };
 
@@ -52,28 +51,12 @@ function all(page) {
 function one(page) {
   const isNew = page.params.id === "create";
   const { policy } = page.answers;
-  const { title = "", made } = page.state;
-  if (!isNew && !policy) return h("p", { class: "none" }, "This policy does not exist.");
-  const stored = { text: isNew ? BEGINNING : policy.Rules, index: policy?.ModifyIndex ?? 0 };
-  const isReadOnly = !may("acl", "write") || (!isNew && BUILT_IN.test(policy.ID));
+  if (!isNew && !policy && !isUnsaved(page)) return h("p", { class: "none" }, "This policy does not exist.");
+  const stored = { text: policy?.Rules ?? BEGINNING, fields: { Name: policy?.Name ?? "", Description: policy?.Description ?? "" }, index: policy?.ModifyIndex ?? 0 };
+  const isReadOnly = !may("acl", "write") || BUILT_IN.test(policy?.ID ?? "");
   return [
-    isNew && h("p", { class: "fields" }, h("label", null, "Name", h("input", { value: title, required: true, autocomplete: "off", spellcheck: "false", oninput: (/** @type {any} */ event) => page.change({ title: event.target.value }) }))),
-    policy?.Description && h("p", null, name(policy.Description)),
-    drafting(page, {
-      label: "Rules",
-      stored,
-      isReadOnly,
-      isHeld: isNew && !title,
-      save: async (Rules, index) => {
-        if (isNew) {
-          page.change({ made: (await page.send("PUT", "/v1/acl/policy", { body: { Name: title, Rules } })).data });
-          return true;
-        }
-        return replace(page, { ...policy, Rules }, index);
-      },
-    }),
-    made && h("p", null, "Created: ", h("a", { href: page.link(["acls", "policies", made.ID]) }, name(made.Name))),
-    !isNew && !isReadOnly && removal(page, {
+    drafting(page, { label: "Rules", stored, isReadOnly, leaves: !policy, save: (draft) => save(page, draft) }),
+    policy && !isReadOnly && removal(page, {
       what: "policy",
       name: policy.Name,
       note: "Tokens with this policy lose its permissions.",
@@ -85,18 +68,14 @@ function one(page) {
   ];
 }
 
-/**
- * Update a policy. Policies have no check-and-set, so the index is compared just before the write.
- * @param {Page} page @param {any} policy @param {number} index
- */
-async function replace(page, policy, index) {
-  const path = `/v1/acl/policy/${part(policy.ID)}`;
-  const now = (await page.ask("GET", path, { orNone: true })).data;
-  if (now?.ModifyIndex !== index) {
-    await page.refresh();
-    return false;
+/** Create a policy and open it, or update this one. @param {Page} page @param {import("../core/draft.js").Draft} draft */
+async function save(page, { text, fields = {}, base }) {
+  const body = { Name: fields.Name.trim(), Description: fields.Description, Rules: text };
+  if (!base.index) {
+    const { data } = await page.ask("PUT", "/v1/acl/policy", { body });
+    page.go(["acls", "policies", data.ID]);
+    return true;
   }
-  const { ID, Name, Description, Rules, Datacenters } = policy;
-  await page.send("PUT", path, { body: { ID, Name, Description, Rules, Datacenters } });
-  return true;
+  const { Datacenters } = page.answers.policy;
+  return Boolean((await page.send("PUT", `/v1/acl/policy/${part(page.params.id)}`, { query: { cas: base.index }, body: { ...body, Datacenters } })).data);
 }

@@ -3,11 +3,11 @@
 
 import { Failure, request } from "../core/api.js";
 import { h } from "../core/dom.js";
-import { silence } from "../core/notices.js";
+import { followToken, leave } from "../core/identity.js";
 import { facts, when } from "../core/parts.js";
-import { forget, minor, once } from "../core/reads.js";
-import { caller, isOpen, learn } from "../core/rights.js";
-import { signIn, signOut, token } from "../core/session.js";
+import { minor, once } from "../core/reads.js";
+import { caller, isOpen } from "../core/rights.js";
+import { signIn, token } from "../core/session.js";
 import { begin } from "../core/sso.js";
 import { name, visible } from "../core/text.js";
 
@@ -86,33 +86,20 @@ async function enter(event, page) {
   event.preventDefault();
   const { stay = false } = page.state;
   const secret = (page.state.secret ?? "").trim();
+  if (!secret) return page.change({ failure: "Enter the secret ID of a token." });
   page.change({ isAsking: true });
   try {
     await request("GET", "/v1/acl/token/self", { secret });
   } catch (error) {
     if (!(error instanceof Failure)) throw error;
-    const isUnknown = error.status === 403;
+    const isUnknown = error.status === 403 && error.code !== "malformed_token";
     page.change({ isAsking: false, failure: isUnknown ? "This token does not exist or has expired." : error.message });
     return;
   }
   signIn(secret, { stay });
   page.change({ secret: "" });
-  await change();
+  await followToken();
   page.change({ isAsking: false });
   const back = backOf(page);
   if (back && !page.signal.aborted) location.assign(back);
-}
-
-async function leave() {
-  if (caller.self?.AuthMethod) await request("POST", "/v1/acl/logout").catch(() => null); // the token was created for this sign-in
-  signOut();
-  await change();
-}
-
-/** Reload everything after a token change, because the cached data belongs to the previous token. */
-async function change() {
-  silence("token");
-  silence("sso");
-  forget();
-  await learn();
 }

@@ -3,6 +3,7 @@
 
 import { Failure, part } from "../core/api.js";
 import { h } from "../core/dom.js";
+import { faultList, faultsOf } from "../core/editor.js";
 import { facts, state, tabs, when } from "../core/parts.js";
 import { live, orNone } from "../core/reads.js";
 import { removal } from "../core/removal.js";
@@ -22,9 +23,9 @@ export const screen = {
   title: ({ params }) => (params.id === "create" ? "New token" : params.id ? "Token" : "Tokens"),
   reads: ({ params: { id } }) => ({
     policies: live("/v1/acl/policies"),
-    ...(id === "create" ? {} : id ? { token: orNone(live(`/v1/acl/token/${part(id)}`)) } : { tokens: live("/v1/acl/tokens") }),
+    ...(id === "create" ? { roles: live("/v1/acl/roles") } : id ? { token: orNone(live(`/v1/acl/token/${part(id)}`)) } : { tokens: live("/v1/acl/tokens") }),
   }),
-  isBegun: ({ state: { text, chosen, made } }) => !made && Boolean(text || chosen?.length),
+  isBegun: ({ state: { text, policies, roles, services, nodes, made } }) => !made && Boolean(text || policies?.length || roles?.length || services || nodes),
   view: (page) => (page.params.id === "create" ? making(page) : page.params.id ? one(page) : [access(page, "tokens"), all(page)]),
 };
 
@@ -104,7 +105,7 @@ function one(page) {
 
 /** @param {Page} page */
 function making(page) {
-  const { text = "", chosen = [], lifetime = LIFETIME, failure, made, isCopied } = page.state;
+  const { lifetime = LIFETIME, failure, made, isCopied } = page.state;
   if (made) {
     const copy = () => navigator.clipboard?.writeText(made.SecretID).then(() => page.change({ isCopied: true }));
     return [
@@ -113,29 +114,50 @@ function making(page) {
       h("p", null, h("a", { href: page.link(["acls", "tokens", made.AccessorID]) }, "View token")),
     ];
   }
-  const choose = (/** @type {string} */ id, /** @type {boolean} */ isOn) => page.change({ chosen: isOn ? [...chosen, id] : chosen.filter((/** @type {string} */ one) => one !== id) });
+  const input = (/** @type {string} */ field, /** @type {string} */ label, required = false) =>
+    h("label", null, label, h("input", { value: page.state[field] ?? "", required, autocomplete: "off", oninput: (/** @type {any} */ event) => page.change({ [field]: event.target.value, failure: null }) }));
   return h(
     "form",
     { class: "fields", onsubmit: (/** @type {Event} */ event) => make(event, page) },
-    h("label", null, "Description", h("input", { value: text, required: true, autocomplete: "off", oninput: (/** @type {any} */ event) => page.change({ text: event.target.value }) })),
-    h("label", null, "Expires", h("select", { value: lifetime, onchange: (/** @type {any} */ event) => page.change({ lifetime: event.target.value }) }, Object.entries(LIFETIMES).map(([value, words]) => h("option", { value }, words)))),
-    h("fieldset", null, h("legend", null, "Policies"), page.answers.policies.map((/** @type {any} */ policy) => h(
-      "label",
-      { class: "choice", key: policy.ID },
-      h("input", { type: "checkbox", checked: chosen.includes(policy.ID), onchange: (/** @type {any} */ event) => choose(policy.ID, event.target.checked) }),
-      " ", name(policy.Name), policy.Description && [": ", name(policy.Description)],
-    ))),
+    input("text", "Description", true),
+    h("label", null, "Expires", h("select", { value: lifetime, onchange: (/** @type {any} */ event) => page.change({ lifetime: event.target.value, failure: null }) }, Object.entries(LIFETIMES).map(([value, words]) => h("option", { value }, words)))),
+    choices(page, "policies", "Policies"),
+    choices(page, "roles", "Roles"),
+    input("services", "Service identities (names, separated by commas)"),
+    input("nodes", "Node identities (names, separated by commas)"),
+    h("div", { role: "alert" }, faultList(faultsOf(failure ?? ""))),
     h("button", { class: "main" }, "Create token"),
-    h("p", { role: "status" }, failure && visible(failure)),
   );
+}
+
+/** Render a checkbox for each policy or role. @param {Page} page @param {"policies" | "roles"} field @param {string} legend */
+function choices(page, field, legend) {
+  /** @type {string[]} */
+  const chosen = page.state[field] ?? [];
+  const choose = (/** @type {string} */ id, /** @type {boolean} */ isOn) => page.change({ [field]: isOn ? [...chosen, id] : chosen.filter((other) => other !== id), failure: null });
+  return page.answers[field].length > 0 && h("fieldset", null, h("legend", null, legend), page.answers[field].map((/** @type {any} */ { ID, Name, Description }) => h(
+    "label",
+    { class: "choice", key: ID },
+    h("input", { type: "checkbox", checked: chosen.includes(ID), onchange: (/** @type {any} */ event) => choose(ID, event.target.checked) }),
+    " ", name(Name), Description && [": ", name(Description)],
+  )));
 }
 
 /** @param {Event} event @param {Page} page */
 async function make(event, page) {
   event.preventDefault();
-  const { text, chosen = [], lifetime = LIFETIME, isMaking } = page.state;
+  const { text, services, nodes, lifetime = LIFETIME, isMaking } = page.state;
   if (isMaking) return; // ignore a double submit
-  const body = { Description: text, Policies: chosen.map((/** @type {string} */ ID) => ({ ID })), ExpirationTTL: lifetime || undefined };
+  const names = (list = "") => list.split(/[\s,]+/).filter(Boolean);
+  const links = (/** @type {string} */ field) => page.answers[field].filter((/** @type {any} */ { ID }) => page.state[field]?.includes(ID)).map((/** @type {any} */ { ID }) => ({ ID }));
+  const body = {
+    Description: text.trim(),
+    Policies: links("policies"),
+    Roles: links("roles"),
+    ServiceIdentities: names(services).map((ServiceName) => ({ ServiceName })),
+    NodeIdentities: names(nodes).map((NodeName) => ({ NodeName, Datacenter: page.datacenter })),
+    ExpirationTTL: lifetime || undefined,
+  };
   page.change({ isMaking: true });
   try {
     page.change({ made: (await page.send("PUT", "/v1/acl/token", { body })).data, failure: null });
