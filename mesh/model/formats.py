@@ -50,6 +50,7 @@ LEVEL: Final = max(Level).value
 ADDITIONS: Final[Mapping[str, Level]] = {
     "VirtualIp.tags": Level.ONE_SET_OF_DEFAULTS,
     "AgentTls.admission": Level.ONE_SET_OF_DEFAULTS,
+    "AclSet.cas_index": Level.ONE_SET_OF_DEFAULTS,
     "Check.cause": Level.ONE_SET_OF_DEFAULTS,
     "Check.is_repeatable": Level.ONE_SET_OF_DEFAULTS,
     "RecoveryKey.is_printed": Level.ONE_SET_OF_DEFAULTS,

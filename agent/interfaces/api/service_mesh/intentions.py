@@ -23,7 +23,7 @@ from agent.interfaces.analysis.implied_intentions import implied_on, with_implie
 from agent.interfaces.analysis.workloads import MemberTags
 from agent.interfaces.api.common import response_types
 from agent.interfaces.api.common.endpoints import route
-from agent.interfaces.api.common.family import ReadResult, StateFamily, await_response
+from agent.interfaces.api.common.family import ReadResult, StateFamily, await_response, validating
 from agent.interfaces.api.common.json_forms import intention_json
 from agent.interfaces.api.common.warnings import WARNING, warning_headers
 from agent.interfaces.api.query_descriptions import FLAG
@@ -334,8 +334,9 @@ class IntentionsApi(StateFamily):
         if intention.permissions:
             # Validating them compiles patterns and reveals the service's protocol. This read denies other callers.
             await self._backend(request).read(MatchIntentions("destination", intention.destination), ReadOptions())
-        require_intention(intention, _RULE)
-        await check_rules(self._agents_own, (intention,), datacenter=self._datacenter)
+        with validating():
+            require_intention(intention, _RULE)
+            await check_rules(self._agents_own, (intention,), datacenter=self._datacenter)
         source = {"Name": intention.source, "Permissions": list(intention.permissions)}
         entry = ConfigEntry(SERVICE_INTENTIONS, intention.destination, {"Sources": [source]})
         found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
@@ -364,10 +365,11 @@ class IntentionsApi(StateFamily):
         rules = (await self._agents_own.read(MatchIntentions("destination", destination), options)).value
         return wildcard_notices(rules, entry)
 
+    @validating()
     def _intention(self, fields: Fields, source: str, destination: str, intention_id: str = "") -> Intention:
         """Build an intention from the service `source` to the service `destination` out of the request body `fields`.
 
-        Raise Refused or InvalidRequest if the body has an invalid or unsupported field.
+        Raise InvalidRequest if the body has an invalid or unsupported field.
         """
         for name in ("SourceNS", "DestinationNS", "SourcePartition", "DestinationPartition"):
             _require_default(fields.text(name), name)
@@ -398,6 +400,7 @@ class IntentionsApi(StateFamily):
         )
 
 
+@validating()
 def _pair(request: ApiRequest) -> tuple[str, str]:
     names: list[str] = []
     for name in ("source", "destination"):

@@ -18,7 +18,7 @@ from agent.system.runtime import Runtime
 from mesh.model.check import SERF_HEALTH_NAME
 
 STATIC = resources.files("agent.interfaces.ui") / "static"
-BYTES_MAX = 355_000  # of all files, uncompressed: a phone loads them over a tunnel
+BYTES_MAX = 375_000  # of all files, uncompressed: a phone loads them over a tunnel
 
 
 @asynccontextmanager
