@@ -121,6 +121,7 @@ class Drain(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     idle_s: float = 0.0
     outbound_s: float = 0.0
     reason: str = ""  # which a retained worker reports from then on
+    awaits_reading: bool = False  # it exits only after a last `Stats` and `Count`, or after a few seconds without them
 
 
 class Retain(msgspec.Struct, frozen=True, kw_only=True, tag=True):

@@ -37,9 +37,10 @@ from agent.dataplane.telemetry.filtered_logs import combined_log
 from agent.dataplane.telemetry.istio_counts import IstioCounts
 from agent.dataplane.telemetry.metrics import Example, ListenerMetrics, Sample
 from agent.dataplane.telemetry.pairs import PairLog
+from agent.dataplane.telemetry.reports import TrafficCounters
 from agent.dataplane.telemetry.taps import Taps
 from agent.dataplane.telemetry.tracing import Tracer
-from agent.dataplane.telemetry.traffic_metrics import count_calls, count_egress, take_instances
+from agent.dataplane.telemetry.traffic_metrics import count_egress, targets_in_use
 from agent.dataplane.tls.identities import Identities
 from agent.dataplane.tls.tickets import TicketSecret
 from agent.dataplane.upstream.dialed import Dialed
@@ -77,14 +78,12 @@ from mesh.proxyconfig.listener import listener_config
 from mesh.proxyconfig.listener_rules import listed_listener
 from mesh.proxyconfig.open_calls import DEPARTED_TIMEOUT_S, successor_port
 from mesh.proxyconfig.validation import check
-from mesh.traffic_metrics.counts import NONE_STALLED
 from mesh.traffic_metrics.egress import EgressRow
 from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.memory import Counted, ExportFailure, ServiceRoutes
 
 SPANS_TIMEOUT_S = 2.0  # for exporting the last spans when the worker exits
 DEPARTED_IDLE_S = 5.0  # for one last request on idle connections of a listener that left the configuration
-LAST_COUNTS_MAX = 4096  # rows of departed listeners that the agent has not read yet
 
 
 class _Departure:
@@ -149,7 +148,7 @@ class Tables:
         self._peer_groups: dict[str, dict[str, ServedListener]] = {}  # by proxy ID and address
         self._gateways = Gateways(reactor, self._listeners, self._acceptors, host_counts)
         self._drained: dict[Acceptor, _Departure] = {}  # replaced acceptors with open connections
-        self._last_counts: dict[tuple[int, str, str], Counted] = {}
+        self._counters = TrafficCounters()
         self._kept: list[ServedListener] = []  # of services that were released while they had open connections
         self._logs = AccessLogs(reactor.time, log_context(), data_dir)
         self._tracing: tuple[str, float, bool, TraceForm] = "", 0.0, True, "w3c"
@@ -324,7 +323,6 @@ class Tables:
                 has_exited = has_exited or (bool(namespace) and item.sidecar.proxy_id not in serving)
             self._depart(item, acceptor, 0.0 if has_exited else DEPARTED_IDLE_S)
         for acceptor in [acceptor for acceptor in self._drained if not acceptor.open_count]:
-            self._keep_counts(acceptor)
             self._forget(acceptor)
         self._update_drained(changed, served + renewed)
         self.taps.attach()
@@ -341,9 +339,11 @@ class Tables:
 
     def _depart(self, item: ServedListener, acceptor: Acceptor, idle_s: float) -> None:
         """Drain an acceptor that has left the configuration. Its connections keep their destination."""
-        self._keep_counts(acceptor)
         if acceptor.target.hold is not None:
             acceptor.target.hold.update(None)
+        for caller in self._all_acceptors() if is_peer_group(item.listener.bind_address) else []:
+            if acceptor.target in targets_in_use(caller):
+                caller.router.keep_counting(acceptor.target)
         acceptor.drain(idle_s=idle_s)
         if isinstance(acceptor, TcpAcceptor):
             acceptor.request_reconnects()
@@ -352,6 +352,8 @@ class Tables:
             departure.timer = self._reactor.call_at(
                 departure.closes_at, partial(self._drain_ended, acceptor, departure)
             )
+        else:
+            self._counters.keep(acceptor)
 
     def _hand_over(self, old: ServedListener, new: ServedListener, acceptors: dict[AcceptorKey, Acceptor]) -> None:
         """Give a successor the acceptor, with its held calls and its callers' pooled connections."""
@@ -365,12 +367,6 @@ class Tables:
         if old.sidecar.proxy_id in self._selectors:
             self._selectors[new.sidecar.proxy_id] = self._selectors.pop(old.sidecar.proxy_id)
 
-    def _keep_counts(self, acceptor: Acceptor) -> None:
-        """Store a departing listener's counts for the agent's next reading. A job can start and exit between two."""
-        for row in count_calls(by_protocol((acceptor,))):
-            if len(self._last_counts) < LAST_COUNTS_MAX:
-                self._last_counts[row.key] = replace(row, open=0, stalled=NONE_STALLED)
-
     def forget_departed(self) -> None:
         """Release the departed listeners whose connections have ended. Call this periodically.
 
@@ -383,6 +379,7 @@ class Tables:
         self._gateways.forget_departed()
 
     def _forget(self, acceptor: Acceptor) -> None:
+        self._counters.keep(acceptor)
         self._pairs.collect((acceptor,), self._reactor.time())
         timer = self._drained.pop(acceptor).timer
         if timer is not None:
@@ -740,8 +737,8 @@ class Tables:
         kept = tuple([sidecar for sidecar in self.config.sidecars if sidecar.proxy_id not in proxy_ids])
         self.apply(replace(self.config, sidecars=kept, directory={}))
 
-    def close(self) -> None:
-        """Close all sockets and connections, and flush the telemetry."""
+    def abort_all(self) -> None:
+        """Close all sockets and connections."""
         self.drain()
         self._listeners.drop_adopted()
         for selector in self._selectors.values():
@@ -749,6 +746,10 @@ class Tables:
         self._gateways.close()
         for acceptor in self._all_acceptors():
             acceptor.abort_all()
+
+    def close(self) -> None:
+        """Close all sockets and connections, and flush the telemetry."""
+        self.abort_all()
         self.exports.close()
         self.namespaces.close()
         self._logs.close()
@@ -816,20 +817,15 @@ class Tables:
 
     def counted(self) -> tuple[Counted, ...]:
         """Return the counters since the worker started, by caller and destination."""
-        rows = tuple(count_calls(by_protocol(self._all_acceptors())))
-        departed, self._last_counts = self._last_counts, {}
-        for row in rows if departed else ():
-            departed.pop(row.key, None)
-        return (*rows, *departed.values(), *self.usage.denials.values())
+        return (*self._counters.calls(self._all_acceptors()), *self.usage.denials.values())
 
     def take_instances(self) -> tuple[InstanceMetrics, ...]:
         """Return the attempts at each endpoint since the last call, and the ejected endpoints."""
-        return take_instances(by_protocol(self._all_acceptors()))
+        return self._counters.take_instances(self._all_acceptors())
 
     def take_routes(self) -> ServiceRoutes:
         """Return the requests to each application since the last call, by route."""
-        stats = [one.stats for one in self._all_acceptors()]
-        return tuple([(one.service_name, one.routes.take()) for one in stats if one.routes is not None])
+        return self._counters.take_routes(self._all_acceptors())
 
     def take_istio_metrics(self) -> list[Increase]:
         """Return the increases of Istio's metrics since the last call, with the bytes of open connections."""

@@ -354,6 +354,7 @@ class Worker:
                 if isinstance(request, Ping) and request.reports_silent_peers:
                     self._silence_subscriber = frames
                 sockets: tuple[socket.socket, ...] = ()
+                is_final = self._shutdown.is_over
                 match request:
                     case Adopt(keys=keys):
                         reply = self._responder.adopt(keys, frames.take(len(keys)))
@@ -385,6 +386,8 @@ class Worker:
                         reply = self._responder.respond(request)
                 self._follow_agent()
                 await self._send(frames, reply, sockets)
+                if is_final:
+                    self._shutdown.was_read(request)
         finally:
             frames.discard()
             if self._silence_subscriber is frames:

@@ -269,6 +269,7 @@ class Host:
         )
         self._traffic_metrics = TrafficMetricsReader(
             with_traffic,
+            self.workers.metrics,
             time.unix_time_s,
             self.leaves.ends,
             partial(self.sidecars.silent, self._config.node_name),

@@ -1,7 +1,7 @@
 """One agent's history of request counts: in detail for the last minute, and per minute for the last hour."""
 
 from collections import Counter, deque
-from collections.abc import Iterable, Iterator, Mapping, Sequence
+from collections.abc import Container, Iterable, Iterator, Mapping, Sequence
 from itertools import chain
 from typing import Final
 
@@ -19,6 +19,7 @@ MINUTES = 60
 WINDOW_S_MAX = MINUTES * 60.0
 EDGES_MAX = 4000  # per minute; the quietest edges above this are merged under the source `*`
 LONG_CALL_S: Final = 5.0  # an HTTP call that lasts this long, such as a WebSocket or a gRPC stream, counts as open
+ABSENT_S_MAX: Final = 600.0  # a worker that has not reported for this long has exited
 ENVOY_REPORT_S = 10.0  # Envoy reports each open connection and request this often
 
 Edge = tuple[str, str, str]  # source, destination, protocol
@@ -96,6 +97,23 @@ class Reading(msgspec.Struct, frozen=True):
         return msgspec.msgpack.decode(packed, type=list[RouteCounts]) if packed else []
 
 
+class _Snapshot(msgspec.Struct, frozen=True, kw_only=True):
+    """A worker's counters at the time `at`, by `Counted.key`."""
+
+    counters: dict[tuple[int, str, str], Counts]
+    lived_s: float
+    at: float
+
+
+class _Interval:
+    """The calls since the last poll."""
+
+    def __init__(self) -> None:
+        self.edges: dict[Edge, Counts] = {}
+        self.instances = InstanceSum()
+        self.routes: dict[str, list[RouteCounts]] = {}
+
+
 class Memory:
     """One agent's history of request counts, built by periodically polling its proxy worker processes.
 
@@ -103,7 +121,8 @@ class Memory:
     """
 
     def __init__(self) -> None:
-        self._counters: dict[int, dict[tuple[int, str, str], Counts]] = {}  # by worker
+        self._workers: dict[int, _Snapshot] = {}
+        self._interval = _Interval()
         self._open: dict[int, list[Counted]] = {}  # by worker, the rows with open connections
         self._read_at: float | None = None
         self._first_read_at = 0.0
@@ -114,47 +133,52 @@ class Memory:
         self._called_earlier: set[str] = set()  # the destinations in the counters that a previous agent has read
         self.unix_offset_s = 0.0  # Unix time minus monotonic time
 
-    def take(self, workers: Mapping[int, Shown], now: float, unix_s: float) -> None:
-        """Record the requests that the proxy worker processes have counted since the previous poll.
+    def add(self, worker: int, shown: Shown, now: float) -> None:
+        """Add a worker's calls since its previous snapshot to the current interval.
 
-        `workers` must contain only the processes that responded. A process that started after the first poll is
-        counted from zero, even if it missed a poll. For an older process that appears for the first time, only later
-        increases are recorded, because its counts date from before the agent restarted.
+        A process that started after the first poll is counted from zero, even if it missed a poll. For an older
+        process that appears for the first time, only later increases are recorded, because its counts may be from any
+        time while the agent was down.
         """
+        before = self._workers.get(worker)
+        if before is not None and shown.lived_s < before.lived_s:
+            before = None  # another process has got its ID
+        counters = {row.key: row.counts for row in shown.rows}
+        self._workers[worker] = _Snapshot(counters=counters, lived_s=shown.lived_s, at=now)
+        interval = self._interval
+        self._open[worker] = [row for row in shown.rows if row.open or row.stalled.ages]
+        if self._read_at is None or (before is None and shown.lived_s > now - self._first_read_at):
+            self._called_earlier.update(fold(row.destination) for row in shown.rows)
+            return
+        interval.instances.add(shown.instances)
+        for service, rows in shown.routes:
+            interval.routes.setdefault(fold(service), []).extend(rows)
+        for row in shown.rows:
+            new = row.counts.since(NOTHING if before is None else before.counters.get(row.key, NOTHING))
+            if not new.is_empty:
+                edge = (row.source, row.destination, row.protocol)
+                interval.edges[edge] = interval.edges[edge] + new if edge in interval.edges else new
+
+    def take(self, workers: Mapping[int, Shown], now: float, unix_s: float) -> None:
+        """`add` these snapshots, and end the current interval."""
+        for worker, shown in workers.items():
+            self.add(worker, shown, now)
         began_at, self._read_at = self._read_at, now
         self.unix_offset_s = unix_s - now
+        interval, self._interval = self._interval, _Interval()
+        self._workers = {worker: last for worker, last in self._workers.items() if now - last.at < ABSENT_S_MAX}
+        self._last_at.update(dict.fromkeys(self.open, unix_s))
         if began_at is None:
             self._first_read_at = now
-        edges: dict[Edge, Counts] = {}
-        instances = InstanceSum()
-        routes: dict[str, list[RouteCounts]] = {}
-        for worker, shown in workers.items():
-            before = self._counters.get(worker)
-            is_new = began_at is not None and (before is not None or shown.lived_s <= now - self._first_read_at)
-            self._counters[worker] = {row.key: row.counts for row in shown.rows}
-            self._open[worker] = [row for row in shown.rows if row.open or row.stalled.ages]
-            # Without `is_new`, the counts may be from any time while the agent was down.
-            self._called_earlier.update(fold(row.destination) for row in (() if is_new else shown.rows))
-            instances.add(shown.instances if is_new else ())
-            for service, rows in shown.routes if is_new else ():
-                routes.setdefault(fold(service), []).extend(rows)
-            for row in shown.rows if is_new else ():
-                new = row.counts.since((before or {}).get(row.key, NOTHING))
-                if not new.is_empty:
-                    edge = (row.source, row.destination, row.protocol)
-                    edges[edge] = edges[edge] + new if edge in edges else new
-        self._last_at.update(dict.fromkeys(self.open, unix_s))
-        if began_at is not None:
-            packed = {service: _pack(rows) for service, rows in routes.items() if rows}
-            confirmed = with_confirmed_latencies(instances.total())
-            reading = Reading(began_at, now, edges, stalled=self.stalled, instances=confirmed, routes=packed)
-            self._remember(reading, unix_s)
+            return
+        packed = {service: _pack(rows) for service, rows in interval.routes.items() if rows}
+        confirmed = with_confirmed_latencies(interval.instances.total())
+        reading = Reading(began_at, now, interval.edges, stalled=self.stalled, instances=confirmed, routes=packed)
+        self._remember(reading, unix_s)
 
-    def forget(self, workers: Iterable[int]) -> None:
-        """Discard the last counter values that were stored for these proxy worker processes, which have exited."""
-        for worker in workers:
-            self._counters.pop(worker, None)
-            self._open.pop(worker, None)
+    def keep_open(self, running: Container[int]) -> None:
+        """Forget the open connections of all other workers. Their counters stay, as one may only be reconnecting."""
+        self._open = {worker: rows for worker, rows in self._open.items() if worker in running}
 
     @property
     def open(self) -> Counter[Edge]:
@@ -186,11 +210,6 @@ class Memory:
             total.add(replace(row, ejection="", ejected_s=0.0, unanswered_s=0.0) if age else row for row in rows)
             measured.update((row.service, row.address) for row in reading.instances if row.succeeded)
         return total.of_troubled_services(degraded)
-
-    @property
-    def known(self) -> frozenset[int]:
-        """The IDs of the proxy worker processes whose last counter values are stored."""
-        return frozenset(self._counters)
 
     def window(self, seconds: float) -> tuple[float, dict[Edge, Counts]]:
         """Return the request counts of about the last `seconds`, by source, destination and protocol.

@@ -47,17 +47,20 @@ _TargetSettings = tuple[SidecarIdentity, str, PoolPolicy, int, bool]  # the same
 
 # Even an idle target has timers, counts to share every second, and dozens of metric series.
 STARTED_TARGETS_MAX: Final = 100
+DEPARTED_TARGETS_MAX: Final = 4096
 
 
 class ListenerRouter:
     """The targets and the rate limit of a listener. `target` is the default one.
 
     `targets` has those that are running. A gateway's chain with many targets starts each when it is first needed.
+    `departed` has the closed ones, until their last calls have ended and have been reported.
     """
 
     def __init__(self, reactor: Reactor, target: PooledTarget, new_target: NewTarget, rows: Rows = no_rows) -> None:
         self.target = target
         self.targets: dict[str, PooledTarget] = {target.name: target}
+        self.departed: list[PooledTarget] = []
         self._reactor = reactor
         self._new_target = new_target
         self._rows = rows
@@ -73,6 +76,7 @@ class ListenerRouter:
         self._endpoint_keys = {}
         if self.owner is not None:
             self.target, self.targets, self._endpoint_keys = self.owner.target, self.owner.targets, {}
+            self.departed = self.owner.departed
             if router.to_application:  # only requests are limited there
                 self._set_rate_limit(router.rate_limit)
             else:
@@ -105,7 +109,13 @@ class ListenerRouter:
         for name, target in former.items():
             if target is not self.target and self.targets.get(name) is not target:
                 target.close()
+                self.keep_counting(target)
         self._set_rate_limit(router.rate_limit)
+
+    def keep_counting(self, target: PooledTarget) -> None:
+        """Add a target to `departed`."""
+        if len(self.departed) < DEPARTED_TARGETS_MAX:
+            self.departed.append(target)
 
     def find(self, name: str) -> PooledTarget | None:
         """Return the target with this name, which is started if necessary, or None if there is none."""

@@ -275,6 +275,8 @@ class TcpAcceptor(BaseAcceptor):
             relay.acceptor = self
             self.accepted.add(relay)
             self.metrics.active += 1
+        for target in {relay.target for relay in relays}:
+            self.router.keep_counting(target)
         if relays:
             self.enforce_policy()
 

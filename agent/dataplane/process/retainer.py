@@ -43,8 +43,8 @@ class Retainer:
             self._retention.renew(request.agent_code)
         elif not self._shutdown.is_requested:
             self._retention, self._idle_s = Retention(request.agent_code, trio.current_time()), request.idle_s
-            self._shutdown.awaits_reading = bool(self._tables.open_connections)
-            self._shutdown.request(Drain(deadline_s=float("inf"), idle_s=request.idle_s))
+            is_in_use = bool(self._tables.open_connections)
+            self._shutdown.request(Drain(deadline_s=float("inf"), idle_s=request.idle_s, awaits_reading=is_in_use))
             self._tables.retain()
             self._trims_until = trio.current_time() + TRIM_S
 
@@ -64,7 +64,7 @@ class Retainer:
         )
         if reason:
             _LOG.warning("this replaced proxy worker closes its connections within %g s: %s", DRAIN_S, reason)
-            self.drain(Drain(deadline_s=DRAIN_S, idle_s=self._idle_s, reason=reason))
+            self.drain(Drain(deadline_s=DRAIN_S, idle_s=self._idle_s, reason=reason, awaits_reading=is_reachable))
 
     def unused(self) -> frozenset[str]:
         """Return the IDs of the proxies that this worker no longer needs."""

@@ -1,9 +1,13 @@
 """The order in which a worker closes its listeners before it exits."""
 
+import math
+
 import trio
 
 from agent.dataplane.control import (
+    Count,
     Drain,
+    Stats,
 )
 from agent.dataplane.tables import SPANS_TIMEOUT_S, Tables
 
@@ -21,15 +25,24 @@ class Shutdown:
 
     def __init__(self, tables: Tables) -> None:
         self.draining = False
-        self.awaits_reading = False  # before it exits, the agent reads the counters of the last connections
         self._tables = tables
         self._drain = DEFAULT_DRAIN
         self._requested = trio.Event()
         self._changed = trio.Event()
+        self._unread: set[object] = {Stats, Count}  # the requests that have not been served since the last connection
 
     @property
     def is_requested(self) -> bool:
         return self._requested.is_set()
+
+    @property
+    def is_over(self) -> bool:
+        """True once no call can change the counters any more."""
+        return self.draining and not (self._tables.open_connections or self._tables.listening())
+
+    def was_read(self, request: object) -> None:
+        """Record the reply to a request that arrived while `is_over` was true."""
+        self._unread.discard(type(request))
 
     def request(self, drain: Drain | None = None) -> None:
         """Start to drain. If `drain` is given, it replaces a drain that is in progress."""
@@ -57,13 +70,20 @@ class Shutdown:
                         await self._wait_inbound_closed(began + drain.outbound_s)
                     if not self._changed.is_set():
                         self._tables.drain(idle_s=drain.idle_s)
-                interval_s = RETAINED_CHECK_INTERVAL_S if self.awaits_reading else DRAIN_CHECK_INTERVAL_S
+                interval_s = RETAINED_CHECK_INTERVAL_S if math.isinf(deadline) else DRAIN_CHECK_INTERVAL_S
                 while self._tables.open_connections and not self._changed.is_set():
                     await self._pause(interval_s)
-                if self.awaits_reading:
-                    await self._pause(LAST_READING_S)
+            if drain.awaits_reading and not self._changed.is_set():
+                await self._wait_for_reading()
             if not self._changed.is_set():
                 return
+
+    async def _wait_for_reading(self) -> None:
+        if self._tables.open_connections:
+            self._tables.abort_all()  # the deadline has passed, and these calls count as failed
+        with trio.move_on_after(LAST_READING_S):
+            while self._unread and not self._changed.is_set():
+                await self._pause()
 
     async def export_rest(self) -> None:
         """Send the last spans and logs to the providers."""

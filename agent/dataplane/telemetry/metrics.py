@@ -324,6 +324,7 @@ class TargetMetrics:
         "relays_failed",
         "relays_stalled",
         "relays_unanswered",
+        "removed",
         "requests",
         "resets",
         "retries",
@@ -372,6 +373,7 @@ class TargetMetrics:
         self.healthy = 0
         self.total = 0
         self.endpoints: dict[str, EndpointMetrics] = {}  # by address and port
+        self.removed: dict[str, EndpointMetrics] = {}  # these wait for the next report, and have no samples
         self.imported: dict[str, TargetMetrics] = {}
         self.by_route: TargetMetrics | None = None  # the requests that a route failed before any attempt
 
@@ -397,13 +399,20 @@ class TargetMetrics:
         if found is None:
             if len(self.endpoints) >= ENDPOINTS_MAX:
                 host = OTHER
-            found = self.endpoints.setdefault(host, EndpointMetrics())
+            found = self.endpoints.setdefault(host, self.removed.pop(host, None) or EndpointMetrics())
         return found
 
     def keep_endpoints(self, hosts: Set[str]) -> None:
-        """Drop the counters of endpoints that are not in `hosts`."""
+        """Move the counters of endpoints that are not in `hosts` to `removed`."""
         for host in [host for host in self.endpoints if host not in hosts and host != OTHER]:
-            del self.endpoints[host]
+            counted = self.endpoints.pop(host)
+            if len(self.removed) < ENDPOINTS_MAX:
+                self.removed[host] = counted
+
+    def forget_removed(self, in_use: Set[str]) -> None:
+        """Drop the `removed` counters after a report, except those of the endpoints that still have calls."""
+        if self.removed:
+            self.removed = {host: counted for host, counted in self.removed.items() if host in in_use}
 
     def examples(self) -> Iterator[tuple[str, dict[str, str], Example]]:
         """Return the exemplars of the latency histogram."""

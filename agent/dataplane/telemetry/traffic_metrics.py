@@ -3,15 +3,14 @@
 from collections import Counter
 from collections.abc import Iterable, Iterator
 
-from msgspec.structs import replace
-
-from agent.dataplane.downstream.builder import Acceptor
+from agent.dataplane.downstream.builder import Acceptor, by_protocol
 from agent.dataplane.downstream.detection import DetectingAcceptor
 from agent.dataplane.downstream.gateway_tls import GatewayTls
 from agent.dataplane.downstream.http_acceptor import HttpAcceptor
 from agent.dataplane.downstream.tcp_acceptor import TcpAcceptor
 from agent.dataplane.downstream.transparent import PassedThrough
 from agent.dataplane.telemetry.metrics import ListenerMetrics, TargetMetrics, counts_of, stalled_since
+from agent.dataplane.upstream.endpoint import Endpoint
 from agent.dataplane.upstream.peer_group import PeerGroup
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.model.kubernetes_services import instance_version
@@ -20,20 +19,19 @@ from mesh.proxy.stalls import STALL_S
 from mesh.proxy.success import connection_outcome
 from mesh.traffic_metrics.counts import Counts, trimmed
 from mesh.traffic_metrics.egress import EgressKey, EgressLog, EgressRow, add_rows
-from mesh.traffic_metrics.instances import InstanceMetrics, InstanceSum
+from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.memory import Counted
 
 
 class _OpenCalls:
     """The open relays or long HTTP calls of a listener, by the number of each `TargetMetrics` that they count for.
 
-    Visiting them for each report costs nothing per byte. `targets` includes those that no route leads to any more.
+    Visiting them for each report costs nothing per byte.
     """
 
     def __init__(self, acceptor: Acceptor) -> None:
         self.total = 0
         self.counts: Counter[int] = Counter()
-        self.targets: set[PooledTarget] = set()
         if isinstance(acceptor, TcpAcceptor):
             acceptor.scan_unanswered()
             for relay in acceptor.accepted:
@@ -52,7 +50,6 @@ class _OpenCalls:
 
     def _add(self, target: PooledTarget, imported: str, remote_calls: TargetMetrics | None) -> None:
         self.total += 1
-        self.targets.add(target)
         self.counts[target.metrics.number] += 1
         if imported:
             self.counts[target.metrics.of_imported(imported).number] += 1
@@ -62,8 +59,9 @@ class _OpenCalls:
 
 def count_calls(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
     """Yield the calls to mesh services and gateways, those from other clusters, and those that end here."""
-    groups: dict[PooledTarget, str] = {}  # with their callers; several listeners have calls to each
-    open_in_groups: Counter[int] = Counter()
+    # Several listeners have calls to a group of peers, and to the targets of a listener whose relays they have adopted.
+    callers: dict[tuple[PooledTarget, bool], str] = {}
+    open_calls: dict[bool, Counter[int]] = {False: Counter(), True: Counter()}  # by whether they are HTTP
     for acceptor in acceptors:
         if isinstance(acceptor, TcpAcceptor) and acceptor.router.sni_index is not None:
             continue  # the sidecars at both ends count the calls that a mesh gateway relays
@@ -86,42 +84,82 @@ def count_calls(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
                     yield Counted(number, *ends, "http", Counts(denied=as_requests))
         for source, metrics in tuple(acceptor.stats.remote_callers.items()):
             yield _counted((source, service), metrics, opened.counts, now, is_http=is_http)
-        for routed in dict.fromkeys((*acceptor.router.targets.values(), *opened.targets)):
-            if isinstance(routed, PeerGroup):
-                groups[routed] = service
-                open_in_groups[routed.metrics.number] += opened.counts[routed.metrics.number]
-            elif destination := routed.config.imported or routed.config.service:
-                yield from _outbound_calls(service, destination, routed.metrics, opened.counts, now, is_http=is_http)
-    for group, caller in groups.items():
-        now = group.reactor.time()
-        yield from _outbound_calls(caller, group.config.service, group.metrics, open_in_groups, now, is_http=True)
+        open_calls[is_http].update(opened.counts)
+        for routed in targets_of((acceptor,)):
+            callers[routed, is_http or isinstance(routed, PeerGroup)] = service
+    for (target, is_http), caller in callers.items():
+        if destination := target.config.imported or target.config.service:
+            now = target.reactor.time()
+            yield from _outbound_calls(caller, destination, target.metrics, open_calls[is_http], now, is_http=is_http)
 
 
-def take_instances(acceptors: Iterable[Acceptor]) -> tuple[InstanceMetrics, ...]:
-    """Return the attempts at each endpoint since the last call, and the endpoints that are ejected now."""
-    total = InstanceSum()
-    for target in dict.fromkeys([one for acceptor in acceptors for one in acceptor.router.targets.values()]):
+def targets_of(acceptors: Iterable[Acceptor]) -> list[PooledTarget]:
+    """Return the targets that have counters to report."""
+    routers = [acceptor.router for acceptor in acceptors]
+    return list(dict.fromkeys([one for router in routers for one in (*router.targets.values(), *router.departed)]))
+
+
+def targets_in_use(acceptor: Acceptor) -> set[object]:
+    """Return the targets for which a listener's open connections and unfinished requests will still count."""
+    found: set[object] = set()
+    for half in by_protocol((acceptor,)):
+        if isinstance(half, TcpAcceptor):
+            found.update([relay.target for relay in half.accepted])
+        else:
+            found.update([exchange.plan.target for accepted in half.accepted for exchange in accepted.exchanges])
+    if isinstance(acceptor, DetectingAcceptor):
+        found.update([undecided.target for undecided in acceptor.undecided])
+    return found
+
+
+def take_instances(targets: Iterable[PooledTarget]) -> Iterator[InstanceMetrics]:
+    """Yield the attempts at each endpoint since the last call, and the endpoints that are ejected now."""
+    for target in targets:
         if service := target.config.imported or target.config.service:
-            total.add(_instances(service, target))
-    return total.total()
+            yield from _instances(service, target)
+        removed = target.removed_endpoints
+        removed[:] = [endpoint for endpoint in removed if endpoint.active]
+        if target.dynamic is None:
+            target.metrics.keep_endpoints({endpoint.place for endpoint in target.endpoints})
+        target.metrics.forget_removed({endpoint.place for endpoint in removed})
+
+
+def _attempts(service: str, target: PooledTarget, endpoint: Endpoint, name: str) -> InstanceMetrics | None:
+    counted = target.metrics.endpoints.get(endpoint.place) or target.metrics.removed.get(endpoint.place)
+    if counted is None:
+        return None
+    succeeded, failures = counted.take()
+    if not (succeeded or failures):
+        return None
+    total_ms, refused, counted.total_ms, counted.refused = counted.total_ms, counted.refused, 0.0, 0
+    return InstanceMetrics(
+        service=endpoint.imported or service,
+        id=name,
+        address=endpoint.place,
+        succeeded=succeeded,
+        failures=failures,
+        version=instance_version(dict(endpoint.config.metadata), endpoint.config.tags) if name else "",
+        total_ms=total_ms,
+        refused=refused,
+    )
 
 
 def _instances(service: str, target: PooledTarget) -> Iterator[InstanceMetrics]:
-    counted, endpoints, now = target.metrics.endpoints, target.endpoints, target.reactor.time()
+    endpoints, now = target.endpoints, target.reactor.time()
     places = Counter([one.place for one in endpoints])
+    for gone in target.removed_endpoints:
+        if gone.place not in places and (last := _attempts(service, target, gone, gone.id)) is not None:
+            yield last
     fastest: dict[object, float] = {}  # by priority level
     for health in [one.health for one in endpoints if one.health.is_serving and one.health.latency_s]:
         fastest[health.peers] = min(health.latency_s, fastest.get(health.peers, health.latency_s))
     for endpoint in endpoints:
         label, place = endpoint.imported or service, endpoint.place
-        succeeded, failures = counted[place].take() if place in counted else (0, {})
-        if succeeded or failures:
-            name = endpoint.id if places[place] == 1 else ""
-            version = instance_version(dict(endpoint.config.metadata), endpoint.config.tags) if name else ""
-            total_ms, counted[place].total_ms = counted[place].total_ms, 0.0
-            refused, counted[place].refused = counted[place].refused, 0
-            row = InstanceMetrics(service=label, id=name, address=place, succeeded=succeeded, failures=failures)
-            yield replace(row, version=version, total_ms=total_ms, refused=refused)
+        row = _attempts(service, target, endpoint, endpoint.id if places[place] == 1 else "")
+        if row is not None:
+            yield row
+        if endpoint.removed:
+            continue  # its target has left the configuration, so its health is out of date
         health, gate = endpoint.health, endpoint.health.gate
         own_s, best_s = health.latency_s, fastest.get(health.peers, health.latency_s)
         if gate.cause is not None:
@@ -129,10 +167,8 @@ def _instances(service: str, target: PooledTarget) -> Iterator[InstanceMetrics]:
             yield InstanceMetrics(service=label, id=endpoint.id, address=place, ejection=reason, ejected_s=seconds)
         elif best_s and health.waited_s(now) >= STALL_S and health.is_stalled(now):
             yield InstanceMetrics(service=label, id=endpoint.id, address=place, unanswered_s=health.waited_s(now))
-        elif succeeded and own_s > late_s(best_s):
+        elif row is not None and row.succeeded and own_s > late_s(best_s):
             yield InstanceMetrics(service=label, id=endpoint.id, address=place, latency_s=own_s, fastest_s=best_s)
-    if target.dynamic is None:
-        target.metrics.keep_endpoints(places.keys())
 
 
 def count_egress(log: EgressLog, acceptors: Iterable[Acceptor]) -> tuple[EgressRow, ...]:

@@ -8,7 +8,7 @@ from agent.dataplane.downstream.accepted import Accepted
 from agent.dataplane.io.connection import Connection
 from agent.dataplane.io.reactor import Reactor, Timer
 from agent.dataplane.io.resolver import Names
-from agent.dataplane.telemetry.metrics import Sample, TargetMetrics
+from agent.dataplane.telemetry.metrics import ENDPOINTS_MAX, Sample, TargetMetrics
 from agent.dataplane.upstream.bound_channel import Bindings, BoundChannel, has_own_connection, reject_handshake
 from agent.dataplane.upstream.caller_endpoints import CallerEndpoints
 from agent.dataplane.upstream.channel import HttpChannel
@@ -120,6 +120,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
         self._resolving: set[Attempt] = set()  # those that wait for a DNS lookup
         self.rng = rng
         self._endpoints: dict[str, PooledEndpoint] = {}  # by `key`
+        self.removed_endpoints: list[PooledEndpoint] = []  # until their last calls have been reported
         self.trust_domain = ""  # of the proxy
         self._by_token: dict[bytes, PooledEndpoint] | None = None  # built for the first session
         self._members: tuple[EndpointConfig, ...] | None = None  # the last configuration, with the subset applied
@@ -281,6 +282,9 @@ class PooledTarget(TargetBase, ExchangeTarget):
         for endpoint in before.values():
             endpoint.removed = True
             endpoint.close_idle()
+            has_calls = endpoint.active or endpoint.place in self.metrics.endpoints
+            if has_calls and len(self.removed_endpoints) < ENDPOINTS_MAX:
+                self.removed_endpoints.append(endpoint)
         target, ejector = self.config, self.ejector
         balancing = target.load_balancing
         ewma = balancing.kind == "peak_ewma"

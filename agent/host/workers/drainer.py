@@ -43,7 +43,8 @@ class Drainer:
         self._before_drain = before_drain
         self._drain_time_s = drain_time_s
         self._last_idle_s = min(REPLACED_IDLE_S, drain_time_s / 2)
-        self.request = Drain(deadline_s=drain_time_s, idle_s=self._last_idle_s)
+        self.unattended_request = Drain(deadline_s=drain_time_s, idle_s=self._last_idle_s)  # of an agent that leaves
+        self.request = replace(self.unattended_request, awaits_reading=True)
         self.in_handover: list[Worker] = []  # no longer in a slot, and not yet watched by `replaced`
 
     async def drain(self, worker: Worker, *, may_retain: bool = True) -> None:
@@ -71,7 +72,9 @@ class Drainer:
         await self._hand_over(worker)
 
     async def _hand_over(self, worker: Worker) -> None:
-        worker.client.close()
+        with trio.CancelScope(shield=True):
+            async with worker.counting:  # a reply that is on its way cannot be repeated
+                worker.client.close()
         await self._metrics.retire_increase(worker)
         await self._replaced.add(worker)
 

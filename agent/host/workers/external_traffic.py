@@ -1,6 +1,6 @@
 """The traffic of external proxies, counted from their access logs and served like that of a worker."""
 
-from collections import Counter
+from collections import Counter, deque
 from collections.abc import Callable, Hashable, Iterable, Iterator
 from dataclasses import dataclass
 from typing import Final
@@ -19,6 +19,7 @@ from mesh.proxy.target_report import TargetDetails, TargetReport, Unfinished, gr
 from mesh.traffic_metrics.counts import Counts
 from mesh.traffic_metrics.memory import ENVOY_REPORT_S, Counted, Shown
 
+REMOVED_MAX: Final = 1024  # proxies between two polls
 PID: Final = 0  # stands for all external proxies among the workers' process IDs
 COUNTERS_MAX: Final = 4096  # per proxy; the sources of further ones share a counter
 OPEN_MAX: Final = 65_536  # open calls that are tracked per proxy
@@ -173,6 +174,7 @@ class ExternalTraffic:
         self.taps = Taps(clock, tuple)
         self.proxies: dict[str, ProxyTraffic] = {}  # by proxy ID
         self.without_proxy = ProxyTraffic("", clock)  # the workloads' calls that failed before their sidecars
+        self._removed: deque[ProxyTraffic] = deque(maxlen=REMOVED_MAX)  # since the last `shown`
         self._clock = clock
         self.sidecars = sidecars
         self._connected_at: dict[str, float] = {}  # by proxy ID
@@ -193,16 +195,25 @@ class ExternalTraffic:
         """Return the counters of a proxy, starting them if needed."""
         found = self.proxies.get(proxy_id)
         if found is None or found.service != service:
+            self.remove(proxy_id)
             found = self.proxies[proxy_id] = ProxyTraffic(service, self._clock)
             found.started_at = self._connected_at.get(proxy_id, found.started_at)
         return found
 
+    def remove(self, proxy_id: str) -> None:
+        """Forget a proxy. The next `shown` has its last calls."""
+        if (proxy := self.proxies.pop(proxy_id, None)) is not None:
+            proxy.open_calls.clear()
+            self._removed.append(proxy)
+
     def shown(self) -> Shown:
         """Return all counters. They are in the agent's own memory, so none is older than the agent."""
-        routes = tuple((proxy.service, proxy.routes.take()) for proxy in self.proxies.values())
+        proxies = (*self.proxies.values(), *self._removed)
+        self._removed.clear()
+        routes = tuple((proxy.service, proxy.routes.take()) for proxy in proxies)
         return Shown(
             0.0,
-            tuple(row for proxy in (*self.proxies.values(), self.without_proxy) for row in proxy.counted()),
+            tuple(row for proxy in (*proxies, self.without_proxy) for row in proxy.counted()),
             routes=routes,
         )
 

@@ -44,8 +44,8 @@ class HostWorkers:
         has_drain_time: bool = False,
     ) -> None:
         self._data_dir = data_dir
-        self._metrics = WorkerMetrics()
-        self.restarts = self._metrics.restarts
+        self.metrics = WorkerMetrics()
+        self.restarts = self.metrics.restarts
         self.silent_peers = SilentPeerReports()
         self._supervisor = partial(
             WorkerSupervisor,
@@ -55,7 +55,7 @@ class HostWorkers:
             workers=workers,
             drain_time_s=drain_time_s,
             clock_ahead_s=clock_ahead_s,
-            metrics=self._metrics,
+            metrics=self.metrics,
             silent_peers=self.silent_peers,
             before_drain=before_drain,
             host_secret=HostSecret(),
@@ -116,8 +116,8 @@ class HostWorkers:
     async def stats(self, envoys: ExternalTraffic | None = None) -> str:
         """Return the workers' merged metrics as Prometheus text, and with `envoys` also Istio's. Raises Unreachable."""
         starts = self._former_starts + sum(one.starts for one in (self.sidecars, *self._gateways))
-        text = await self._metrics.collect(self.workers, starts, self.replaced)
-        return text if envoys is None else text + await self._metrics.istio_text(self.workers, envoys)
+        text = await self.metrics.collect(self.workers, starts, self.replaced)
+        return text if envoys is None else text + await self.metrics.istio_text(self.workers, envoys)
 
     def examples(self) -> dict[str, Example]:
         """Return the OpenMetrics exemplars (sample traces) from the last `stats` call, by histogram bucket."""

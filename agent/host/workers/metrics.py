@@ -6,11 +6,13 @@ from itertools import chain
 
 import trio
 
+from agent.dataplane.control import Count, CountReply
 from agent.host.workers.external_traffic import ExternalTraffic
 from agent.host.workers.istio_series import IstioSeries
-from agent.host.workers.place import Worker
+from agent.host.workers.place import HUNG_S, Worker
 from agent.system.subscribers import Subscribers
 from mesh.errors import LimitExceeded, Unreachable
+from mesh.traffic_metrics.memory import Shown
 
 # Aggregation of the workers' metrics: samples are summed, and counters never decrease.
 SAMPLES_KEPT_MAX = 50_000  # samples of exited workers; above this, those that no live worker reports are dropped
@@ -27,6 +29,7 @@ class WorkerMetrics:
 
     def __init__(self) -> None:
         self.restarts = Subscribers[[]]()  # notified when a worker is lost or fails to start, but not for a replacement
+        self.counts = Subscribers[[int, Shown]]()  # they get a process ID, and each result of `count`
         self._statistics = WorkerStatistics()
         self._istio = IstioSeries()
         self._counting = trio.Lock()  # only one thread may use these two at a time
@@ -62,6 +65,14 @@ class WorkerMetrics:
         own += f"# TYPE mesh_workers gauge\nmesh_workers {len(texts)}\n"
         async with self._counting:  # with thousands of upstreams, the text has tens of megabytes
             return await trio.to_thread.run_sync(self._statistics.merged, texts.values(), of_replaced) + own
+
+    async def count(self, worker: Worker) -> None:
+        """Pass a worker's traffic counters to `counts`. Some are in only one reply, so this waits even for a late one."""
+        with suppress(LimitExceeded, Unreachable):
+            async with worker.counting:
+                reply = await worker.client.call(Count(), timeout_s=HUNG_S)
+                if isinstance(reply, CountReply):
+                    self.counts.tell(worker.pid, reply.shown)
 
     async def add_istio(self, worker: Worker) -> None:
         """Add the increases of Istio's metrics that a worker has reported."""

@@ -72,6 +72,7 @@ class Worker:
     drain_reason: str = ""  # of this agent's last `Drain`
     drains_until_s: float | None = None  # Unix time, if it is known
     upgraded_to: Build | None = None  # this agent's build, if the worker was found running another one
+    counting: trio.Lock = field(default_factory=trio.Lock)  # keeps the replies to `Count` in order
     retired_statistics: str = ""  # the part of its metrics that is in the totals of exited workers
 
     @property

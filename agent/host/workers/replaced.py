@@ -119,6 +119,7 @@ class ReplacedWorkers:
                     await worker.statistics()
                     counted = connections
                     await self._metrics.retire_increase(worker)
+                await self._metrics.count(worker)
             with trio.move_on_after(PING_INTERVAL_S):
                 await worker.client.over.wait()
             await self._ping(worker, worker.client)

@@ -302,7 +302,7 @@ class WorkerSupervisor:
             # No later agent can find dev mode workers, so they would only block its ports.
             outbound_s = 0.0 if self._exit_with_agent else OUTBOUND_S
             request = (
-                self._drainer.request
+                self._drainer.unattended_request
                 if as_replaced
                 else Drain(deadline_s=DRAIN_TIMEOUT_S, idle_s=DRAIN_IDLE_S, outbound_s=outbound_s)
             )

@@ -5,12 +5,10 @@ from collections.abc import Callable, Iterable
 import trio
 from msgspec.structs import replace
 
-from agent.dataplane.control import Count, CountReply
 from agent.host.workers.edges import Workers
 from agent.host.workers.external_traffic import PID, ExternalTraffic
-from agent.host.workers.place import Worker
+from agent.host.workers.metrics import WorkerMetrics
 from agent.system.ticks import tick_after
-from mesh.errors import LimitExceeded, Unreachable
 from mesh.model.denied_requests import DeniedRequests
 from mesh.model.kubernetes_services import POD_KEY
 from mesh.model.workload_identity import NAMESPACE_KEY
@@ -22,7 +20,6 @@ from mesh.traffic_metrics.memory import ExportFailure, Memory, Shown
 from mesh.traffic_metrics.report import KeyFailure, MetricsRequest, Silent, TrafficMetrics
 
 READ_S = 10.0
-WORKER_TIMEOUT_S = 2.0
 
 
 def accounts_of(sidecars: Iterable[SidecarConfig]) -> frozenset[tuple[str, str]]:
@@ -36,7 +33,7 @@ def accounts_of(sidecars: Iterable[SidecarConfig]) -> frozenset[tuple[str, str]]
 class TrafficMetricsReader:
     """A task that polls the proxy workers' traffic metrics and stores their history.
 
-    The arguments are functions. `unix_time_s` returns a time that all agents agree on, because their metrics are summed
+    Most arguments are functions. `unix_time_s` returns a time that all agents agree on, because their metrics are summed
     by minute. `certificate_ends` returns the certificate expiry times of local services. `silent` returns the local
     services whose application is not listening. `on_denied` gets the callers and callees of the calls that the
     callees' sidecars have just denied.
@@ -45,6 +42,7 @@ class TrafficMetricsReader:
     def __init__(
         self,
         supervisor: Workers,
+        metrics: WorkerMetrics,
         unix_time_s: Callable[[], float],
         certificate_ends: Callable[[], dict[str, float]],
         silent: Callable[[], tuple[Silent, ...]],
@@ -63,6 +61,10 @@ class TrafficMetricsReader:
         self._unix_time_s = unix_time_s
         self._certificate_ends = certificate_ends
         self._silent = silent
+        self._metrics = metrics
+        metrics.counts.add(self._receive)
+        self._found: dict[int, Shown] = {}  # since the last poll, by process ID
+        self._running: set[int] = set()  # at the last poll
         self._memory = Memory()
         self._egress = EgressHistory()
         self._has_read_all = False
@@ -96,27 +98,25 @@ class TrafficMetricsReader:
             await self._read()
             await trio.sleep_until(tick_after(READ_S))
 
+    def _receive(self, pid: int, shown: Shown) -> None:
+        """Take the reply to a poll, or the last counters of a worker that is about to exit."""
+        self._found[pid] = shown
+        self._memory.add(pid, shown, trio.current_time())
+
     async def _read(self) -> None:
-        found: dict[int, Shown] = {}
-
-        async def ask(worker: Worker) -> None:
-            try:
-                reply = await worker.client.call(Count(), timeout_s=WORKER_TIMEOUT_S)
-            except Unreachable, LimitExceeded:
-                return  # counters are cumulative, so the next poll catches up
-            if isinstance(reply, CountReply):
-                found[worker.pid] = reply.shown
-
         workers = self._supervisor.workers
         is_complete = self._supervisor.is_complete
         async with trio.open_nursery() as nursery:
             for worker in workers:
-                nursery.start_soon(ask, worker)
-        self._has_read_all = is_complete and len(found) == len(workers)
+                nursery.start_soon(self._metrics.count, worker)
+        found, self._found = self._found, {}
+        self._has_read_all = is_complete and all(worker.pid in found for worker in workers)
         self._export_failures = tuple(dict.fromkeys(lost for shown in found.values() for lost in shown.export_failures))
-        self._memory.take({**found, PID: self._external.shown()}, trio.current_time(), self._unix_time_s())
-        self._egress.take({pid: shown.egress for pid, shown in found.items()}, (worker.pid for worker in workers))
-        self._memory.forget(self._memory.known - {PID, *(worker.pid for worker in workers)})
+        former, self._running = self._running, {worker.pid for worker in self._supervisor.workers}
+        self._memory.keep_open(self._running)
+        self._memory.take({PID: self._external.shown()}, trio.current_time(), self._unix_time_s())
+        # A worker is briefly unlisted while it is being replaced.
+        self._egress.take({pid: shown.egress for pid, shown in found.items()}, former | self._running)
         rows = (row for shown in found.values() for row in shown.rows)
         if inbound := {(row.source, row.destination) for row in rows if row.counts.denied and not row.counts.requests}:
             _, latest = self._memory.window(0.0)

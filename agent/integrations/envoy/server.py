@@ -58,7 +58,7 @@ class XdsServer:
         elif not self._external.owners.is_external(proxy_id):
             self._records.remove(proxy_id)
             self._external.set_denial(proxy_id, "")
-            self._traffic.proxies.pop(proxy_id, None)
+            self._traffic.remove(proxy_id)
 
     async def serve(self, transport: trio.abc.Stream, client: str) -> None:
         """Serve a connection from the IP address `client`. The caller closes it."""

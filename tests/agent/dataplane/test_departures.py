@@ -8,6 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from mesh.proxy.sidecar_config import EndpointConfig, OutboundListener, WorkerConfig
+from mesh.traffic_metrics.memory import Memory, Shown
 from tests.agent.dataplane.own_sidecars import AUTHORITY, until_end
 from tests.support.gateways.gateway_listeners import routes_to
 
@@ -53,7 +54,7 @@ async def assert_nothing_accumulates(world, come_and_go):
         await trio.sleep(SETTLE_S)
         for _ in range(2):
             world.tables.forget_departed()
-        world.tables.counted()
+        world.tables.counted(), world.tables.take_instances(), world.tables.take_routes()
         counts.append(census())
     assert counts[-1] - counts[0] == {}
     return counts[-1]
@@ -90,6 +91,38 @@ async def test_the_calls_of_an_exited_caller_are_in_the_next_reading_only(world_
     await trio.sleep(SETTLE_S)
     world.tables.apply(WorkerConfig(2))
     assert [sum(one.counts.requests for one in world.tables.counted()) for _ in range(2)] == [1, 0]
+
+
+@pytest.mark.parametrize("is_in_flight", [False, True])
+@pytest.mark.parametrize("part", ["subset", "instance", "sidecars"])
+async def test_a_call_counts_once_although_its_counters_depart(world_of, autojump_clock, part, is_in_flight):
+    world, memory = world_of(target={"service": "api"}), Memory()
+    tables = world.tables
+    departed = {
+        "subset": with_target(tables.config, name="v1.api"),
+        "instance": with_target(tables.config, endpoints=()),
+        "sidecars": WorkerConfig(2),
+    }[part]
+
+    def poll():
+        shown = Shown(0.0, tables.counted(), (), tables.take_instances(), tables.take_routes())
+        memory.take({1: shown}, trio.current_time(), trio.current_time())
+        tables.forget_departed()
+
+    def depart_in_flight():
+        tables.apply(departed)
+        poll(), poll(), poll()
+
+    poll()
+    await call(world, 9191, before_response=lambda: is_in_flight and depart_in_flight())
+    await trio.sleep(1)
+    tables.apply(departed)
+    list(tables.samples())  # a scrape
+    poll(), poll(), poll()
+
+    assert {edge: counts.requests for edge, counts in memory.window(60.0)[1].items()} == {("web", "api", "http"): 1}
+    assert [(bool(row.id), row.succeeded) for row in memory.instances(60.0, ["api"])] == [(True, 1)]
+    assert [row.counts.requests for row in memory.routes("api", 60.0)] == [1]
 
 
 async def test_a_departed_sidecar_is_freed_without_another_configuration(world_of, autojump_clock):

@@ -59,9 +59,18 @@ def test_a_new_worker_starts_at_zero_and_a_removed_one_lowers_no_count():
     memory = Memory()
     memory.take({1: shown(counted(500))}, 0.0, 0.0)
     memory.take({1: shown(counted(510)), 2: shown(counted(7))}, 10.0, 10.0)
-    memory.forget([1])
     memory.take({2: shown(counted(8))}, 20.0, 20.0)
     assert memory.window(60.0) == (20.0, {WEB_API: Counts(18, latencies=(18,))})
+
+
+def test_a_workers_last_counters_arrive_between_two_polls_and_its_process_id_is_reused():
+    memory = Memory()
+    memory.take({1: shown(counted(500), lived_s=100.0)}, 0.0, 0.0)
+    memory.add(1, shown(counted(503), lived_s=102.0), 2.0)
+    memory.add(1, shown(counted(504), lived_s=103.0), 3.0)
+    memory.take({}, 10.0, 10.0)
+    memory.take({1: shown(counted(600), lived_s=5.0)}, 20.0, 20.0)
+    assert memory.window(60.0)[1][WEB_API].requests == 604
 
 
 def test_counts_from_before_an_agent_restart_cause_no_spike():
@@ -206,7 +215,7 @@ def test_a_pool_that_is_older_than_the_agent_is_reported_from_the_first_poll():
     memory.take({1: pool(600)}, 10.0, 70.0)  # the other worker misses a poll
     (edge,) = merge_reports([build_report(memory, MetricsRequest())] * 2).edges
     assert (edge.open, edge.sent_rate, edge.received_rate, edge.last_at_s) == (12, 20.0, 40.0, 70.0)
-    memory.forget([2])
+    memory.keep_open([1])
     assert memory.open == {("web", "db", "tcp"): 3}
 
 
