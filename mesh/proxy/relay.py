@@ -31,13 +31,14 @@ class Relay:
     The relay buffers nothing: when one side is blocked, it pauses reading from the other.
     """
 
-    __slots__ = ("_ended", "awaits_far", "bytes_in", "bytes_out", "far", "near")
+    __slots__ = ("_ended", "awaits_far", "bytes_in", "bytes_out", "far", "last_out_bytes", "near")
 
     def __init__(self, near: DownstreamSide, far: Pipe) -> None:
         self.near = near  # the downstream side
         self.far = far
         self.bytes_in = 0  # from near
         self.bytes_out = 0  # to near
+        self.last_out_bytes = 0  # of the latest read from far
         self.awaits_far = False  # the latest bytes were from near
         self._ended: list[Pipe] = []
 
@@ -55,6 +56,7 @@ class Relay:
             other = self.far
         else:
             self.bytes_out += count
+            self.last_out_bytes = count
             other = self.near
         if other.write_blocked:
             pipe.pause_reading()

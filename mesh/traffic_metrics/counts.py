@@ -34,6 +34,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     `total_ms` is the sum of the latencies. For TCP, it is the time in which the caller's bytes had no response yet.
     `retries` are in addition to `requests`, and `retries_denied` are those that a retry budget prevented. `limited`
     are the attempts that an instance rejected at its limit of concurrent requests.
+
+    `cuts` are the TCP connections that the destination's sidecar has reset, for each of `cuts.CUT_REASONS`.
     """
 
     requests: int = 0
@@ -50,6 +52,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     retries: int = 0
     retries_denied: int = 0
     limited: int = 0
+    cuts: tuple[int, ...] = ()
 
     def __add__(self, other: Counts) -> Counts:
         return Counts(
@@ -67,6 +70,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
             self.retries + other.retries,
             self.retries_denied + other.retries_denied,
             self.limited + other.limited,
+            added(self.cuts, other.cuts) if other.cuts else self.cuts,
         )
 
     def since(self, before: Counts) -> Counts:
@@ -93,6 +97,7 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
             max(0, self.retries - before.retries),
             max(0, self.retries_denied - before.retries_denied),
             max(0, self.limited - before.limited),
+            trimmed([max(0, a - b) for a, b in zip_longest(self.cuts, before.cuts, fillvalue=0)]),
         )
 
     @property
@@ -102,9 +107,9 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
 
     @property
     def is_empty(self) -> bool:
-        """True if there were no requests, denials, failures, bytes or waits."""
+        """True if there were no requests, denials, failures, cuts, bytes or waits."""
         has_data = self.bytes_sent or self.bytes_received or self.total_ms >= 1.0
-        return not (self.requests or self.denied or self.failed_at_either_end or has_data)
+        return not (self.requests or self.denied or self.failed_at_either_end or self.cuts or has_data)
 
     @property
     def failed_at_least(self) -> float:
@@ -121,7 +126,7 @@ NOTHING = Counts()
 
 
 class Stalled(msgspec.Struct, frozen=True, kw_only=True, array_like=True):
-    """The stalled requests that are still in flight. `ages` is a histogram like `Counts.latencies`."""
+    """The stalled requests or TCP connections that are still open. `ages` is a histogram like `Counts.latencies`."""
 
     ages: tuple[int, ...] = ()
     oldest_s: float = 0.0

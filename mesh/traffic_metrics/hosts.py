@@ -3,7 +3,7 @@
 Each edge is a witness. It is healthy, degraded, or unclear if further calls explain its symptom. A host covers the
 edges from and to it, and a link those between its two hosts. The cause is the one that covers most degraded edges and
 fewest healthy ones. It must cover most of the former, and they must lead to more than one service. One service
-is enough if callers cannot even connect to its sidecar, because the first hop that fails ends most requests.
+is enough if callers' packets do not even reach its sidecar, because the first hop that fails ends most requests.
 """
 
 from collections.abc import Collection, Iterable, Iterator, Sequence
@@ -15,7 +15,7 @@ from msgspec.structs import replace
 
 from mesh.names import fold
 from mesh.traffic_metrics.catalog import Catalog
-from mesh.traffic_metrics.instances import UNREACHABLE, InstanceMetrics, is_response, node_of, worst_instances
+from mesh.traffic_metrics.instances import UNACKNOWLEDGED, UNREACHABLE, InstanceMetrics, is_response, node_of, worst_instances
 from mesh.traffic_metrics.symptoms import CALLS_MIN, STANDS_OUT, Symptoms
 
 _PLACES_MAX: Final = 20  # each costs a pass over the edges
@@ -98,8 +98,9 @@ def _locate(witness: Witness, catalog: Catalog, rows: Sequence[InstanceMetrics])
     is_own_fault = state == "down" or 2 * responses > sum(row.failed for row in worst)
     # A caller's host cannot make another host's application crash, or respond with an error.
     sources = frozenset() if is_own_fault else sources
-    attempts = sum(row.failures.get(UNREACHABLE, 0) for row in worst) if state == "failing" else 0
-    is_unreachable = attempts >= CALLS_MIN and bool(sources) and sources.isdisjoint(destinations)
+    attempts = sum(row.failures.get(UNREACHABLE, 0) + row.failures.get(UNACKNOWLEDGED, 0) for row in worst)
+    is_silent = attempts >= CALLS_MIN or any(UNACKNOWLEDGED in row.stalls for row in worst)
+    is_unreachable = state == "failing" and is_silent and bool(sources) and sources.isdisjoint(destinations)
     if (
         edge.counts.overflowed
         and state == "failing"

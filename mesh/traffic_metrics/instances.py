@@ -22,6 +22,8 @@ TIMEOUT: Final = "timeout"
 INVALID: Final = "invalid-response"
 STALLED: Final = "stalled"
 CANCELLED: Final = "cancelled"
+UNREAD: Final = "unread"  # only in `stalls`
+UNACKNOWLEDGED: Final = "unacknowledged"
 RETRIED: Final = "retried"  # only the last attempt of a request has a known cause
 
 _TEXTS: Final = {
@@ -32,6 +34,8 @@ _TEXTS: Final = {
     INVALID: "its responses are invalid or cut off",
     STALLED: "its calls hang",
     CANCELLED: "callers give up waiting for it",
+    UNREAD: "it has stopped reading",
+    UNACKNOWLEDGED: "its host acknowledges no packets",
     RETRIED: "its calls fail and are retried",
 }
 
@@ -74,6 +78,7 @@ class InstanceMetrics(msgspec.Struct, frozen=True, kw_only=True, array_like=True
     total_ms: float = 0.0  # the sum of its latencies
     refused: int = 0  # the part of `succeeded` with a 4xx response, or gRPC's equivalent
     refused_polls: int = 0  # a bit for each poll with such a response; the lowest is the latest poll
+    stalls: dict[str, int] = {}  # the established TCP connections that are stalled now, by cause
 
     @property
     def failed(self) -> int:
@@ -82,8 +87,8 @@ class InstanceMetrics(msgspec.Struct, frozen=True, kw_only=True, array_like=True
 
     @property
     def has_problem(self) -> bool:
-        """True if an attempt failed, or the endpoint is ejected or slow."""
-        return bool(self.failures or self.ejection or self.latency_s or self.unanswered_s)
+        """True if an attempt failed, or the endpoint is ejected, slow or stalled."""
+        return bool(self.failures or self.ejection or self.latency_s or self.unanswered_s or self.stalls)
 
 
 def node_of(row: InstanceMetrics) -> str:
@@ -93,7 +98,13 @@ def node_of(row: InstanceMetrics) -> str:
 
 
 def worst_instances(rows: Iterable[InstanceMetrics], *, is_slow: bool) -> list[InstanceMetrics]:
-    """Return the instances of one service whose latency, or else whose error rate, is near the highest."""
+    """Return the instances of one service whose latency, or else whose error rate, is near the highest.
+
+    Instances with stalled connections have the highest error rate.
+    """
+    rows = list(rows)
+    if not is_slow and (stalled := [row for row in rows if row.stalls]):
+        return stalled
 
     def badness(row: InstanceMetrics) -> float:
         return (row.total_ms if is_slow else row.failed) / (row.succeeded + row.failed)
@@ -170,5 +181,6 @@ def _sum(one: InstanceMetrics, other: InstanceMetrics) -> InstanceMetrics:
         latency_s=one.latency_s or other.latency_s,
         fastest_s=one.fastest_s or other.fastest_s,
         unanswered_s=max(one.unanswered_s, other.unanswered_s),
+        stalls=dict(Counter(one.stalls) + Counter(other.stalls)) if other.stalls else one.stalls,
         nodes=tuple(sorted({*one.nodes, *other.nodes})[:NODES_MAX]),
     )

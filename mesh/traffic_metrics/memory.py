@@ -89,7 +89,7 @@ class Reading(msgspec.Struct, frozen=True):
 
     def ages(self) -> Iterator[tuple[Edge, Counts]]:
         """Return the ages of the stalled requests as latencies."""
-        return ((edge, Counts(latencies=one.ages)) for edge, one in self.stalled.items())
+        return ((edge, Counts(latencies=one.ages)) for edge, one in self.stalled.items() if edge[2] == "http")
 
     def routes_of(self, service: str) -> list[RouteCounts]:
         """Return the routes of a service."""
@@ -207,7 +207,7 @@ class Memory:
                 without_latency(row) if (row.service, row.address) in measured else row for row in reading.instances
             )
             rows = (replace(row, refused_polls=1 << age) if row.refused else row for row in rows)
-            total.add(replace(row, ejection="", ejected_s=0.0, unanswered_s=0.0) if age else row for row in rows)
+            total.add(replace(row, ejection="", ejected_s=0.0, unanswered_s=0.0, stalls={}) if age else row for row in rows)
             measured.update((row.service, row.address) for row in reading.instances if row.succeeded)
         return total.of_troubled_services(degraded)
 

@@ -230,14 +230,14 @@ def with_relayed_denials(edges: Iterable[EdgeMetrics]) -> list[EdgeMetrics]:
 
 
 def without_denied_failures(edge: EdgeMetrics) -> EdgeMetrics:
-    """Return a merged TCP edge with the failures of both ends, except those that its denials explain.
+    """Return a merged TCP edge with the failures of both ends, except those that its denials and cuts explain.
 
-    The caller's sidecar sees a denied connection only as closed or reset, and counts a reset as a failure.
+    The caller's sidecar sees such a connection only as closed or reset, and counts a reset as a failure.
     """
     counts = edge.counts
-    if edge.protocol != "tcp" or not (counts.denied or counts.unreached):
+    if edge.protocol != "tcp" or not (counts.denied or counts.unreached or counts.cuts):
         return edge
-    failed = max(counts.overflowed, counts.unreached, counts.failed - counts.denied)
+    failed = max(counts.overflowed, counts.unreached, counts.failed - counts.denied - sum(counts.cuts))
     return replace(edge, counts=replace(counts, failed=failed))
 
 

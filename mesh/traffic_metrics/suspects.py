@@ -11,6 +11,8 @@ uses totals, so it needs no traces, and holds for any number of calls per reques
 - TCP's silence and 4xx responses are often harmless, so they count only if a caller has degraded.
   4xx responses also count if only one version sends them (`versions`).
 - An upstream without a healthy instance explains its callers, even if no sidecar sees their attempts.
+- A caller that merely fails its health check is a victim of an upstream that stalls, keeps it waiting or fails.
+- Connections that Mesh itself has reset explain their caller's failures, and accuse nobody.
 - A host or a link that several degraded services share replaces them (`hosts`).
 """
 
@@ -26,6 +28,7 @@ from mesh.names import fold
 from mesh.traffic_metrics import trends
 from mesh.traffic_metrics.catalog import Catalog
 from mesh.traffic_metrics.counts import NOTHING, Counts
+from mesh.traffic_metrics.cuts import abrupt_cuts, cuts_of
 from mesh.traffic_metrics.hosts import State, Witness, shared_place
 from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.report import EdgeMetrics
@@ -106,6 +109,7 @@ class _Service:
         self.own_failed = 0.0
         self.mix_ms = 0.0
         self.rejecting_version = ""
+        self.broken_upstreams: list[Symptoms] = []  # if it has no healthy instance, the calls that may be the reason
 
     @property
     def has_new_mix(self) -> bool:
@@ -120,7 +124,7 @@ class _Service:
         """The part of its extra time that its own calls do not explain."""
         if self.lost_upstreams:
             return 0.0  # attempts to connect can take any time
-        if not self.extra_ms or any(edge.is_tcp and edge.can_block_caller for edge in self.outbound):
+        if not self.extra_ms or any(e.is_stalled or (e.is_tcp and e.can_block_caller) for e in self.outbound):
             return 0.0  # any number of requests can wait for one connection
         upstream_ms = sum(edge.extra_ms for edge in self.outbound if edge.is_slow or not edge.is_tcp)
         own_ms = self.extra_ms - upstream_ms
@@ -247,6 +251,9 @@ class _Graph:
                 edge.extra_ms, edge.is_slow = 0.0, False
         for service in self._services.values():
             _explain(service)
+            if fold(service.name) in catalog.down:
+                service.broken_upstreams = [edge for edge in service.outbound if edge.can_fail_check]
+                service.reasons = list(dict.fromkeys((*service.reasons, *service.broken_upstreams)))
             for edge in service.reasons:
                 self._victims[edge].append(service)
 
@@ -325,7 +332,9 @@ class _Graph:
         for edge in self._edges:
             service = self._services[edge.destination]
             state: State
-            if self._shows_outage(edge):
+            if self._has_broken_upstream(service):
+                state = "unclear"
+            elif self._shows_outage(edge):
                 state = "down"
             elif service.is_recovering:
                 state = "unclear"
@@ -363,22 +372,30 @@ class _Graph:
         has_victim = edge.is_cut and any(victim.has_degraded for victim in self._victims[edge])
         return has_victim or (edge.failed > 0 and edge.lasts(delay_ms=math.inf))
 
+    def _has_broken_upstream(self, service: _Service) -> bool:
+        """Return whether an upstream explains a service's failing check. Two that call each other explain nothing."""
+        upstreams = (self._services[edge.destination] for edge in service.broken_upstreams)
+        return any(all(self._services[e.destination] is not service for e in up.broken_upstreams) for up in upstreams)
+
     def _is_unexplained(self, service: _Service) -> bool:
         return service.has_degraded and not any(self._services[e.destination].has_new_mix for e in service.reasons)
 
     def _evidence(self, service: _Service) -> tuple[Kind, list[Symptoms]] | None:
         """Return a service's own lasting problem, and the edges that show it."""
         # A health check can fail for lack of an upstream.
-        if (lost := list(filter(self._shows_outage, service.inbound))) and not (
-            service.reasons and service.lost_upstreams
-        ):
+        is_victim = bool(service.reasons and service.lost_upstreams) or self._has_broken_upstream(service)
+        if (lost := list(filter(self._shows_outage, service.inbound))) and not is_victim:
             return "down", lost
-        if service.is_recovering:
+        if service.is_recovering or self._has_broken_upstream(service):
             return None
         failing = [edge for edge in service.inbound if edge.failed and service.keeps(edge, math.inf)]
         if failing and service.own_failed:
             return "failing", failing
-        harmful = [edge for edge in service.inbound if any(victim.has_degraded for victim in self._victims[edge])]
+        harmful = [
+            edge
+            for edge in service.inbound
+            if any(victim.has_degraded or edge in victim.broken_upstreams for victim in self._victims[edge])
+        ]
         share = service.own_share
         if share >= _OWN_SHARE_MIN:
             slow = [edge for edge in service.inbound if edge.is_slow]
@@ -482,7 +499,8 @@ def _bar_ms(service: _Service, edge: Symptoms) -> float:
 def _explain(service: _Service) -> None:
     """Set a service's `reasons` and `own_failed`. Permanent failures explain only permanent failures."""
     extra_ms, new = service.extra_ms, sum(edge.failed for edge in service.inbound)
-    slow = [e for e in service.outbound if e.can_block_caller or (e.is_slow and e.extra_ms >= _PART_MIN * extra_ms)]
+    blocking = [edge for edge in service.outbound if edge.can_block_caller or edge.is_stalled]
+    slow = [e for e in service.outbound if e in blocking or (e.is_slow and e.extra_ms >= _PART_MIN * extra_ms)]
     lost = service.lost_upstreams
     service.reasons = list(dict.fromkeys((*slow, *lost))) if service.is_slow else []
     failed, calls = new or sum(e.counts.failed for e in service.inbound), sum(e.calls for e in service.inbound)
@@ -501,7 +519,8 @@ def _explain(service: _Service) -> None:
             fails_as_often
             or times_out
             or (new and edge in lost)
-            or (edge.is_tcp and (edge.can_block_caller or 2 * part >= edge.calls))
+            or (edge.is_tcp and (edge.can_block_caller or edge.is_stalled or 2 * part >= edge.calls))
+            or (new and abrupt_cuts(cuts_of(edge.counts)))
         ):
             parts[edge] = failed
     if 2 * sum(parts.values()) < failed:

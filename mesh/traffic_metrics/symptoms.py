@@ -38,7 +38,8 @@ class Symptoms:
         self.counts, now = counts, Period(counts=counts)
         self.calls = max(1, counts.requests, counts.failed, counts.denied)
         self.failed = self._excess(counts.failed, usual.failed) if trends.fails_more(now, normal) else 0.0
-        if 2 * hanging >= self.calls:  # callers that wait make no further calls
+        self.is_stalled = self.is_tcp and hanging > 0  # the callers' bytes cannot be delivered
+        if 2 * hanging >= self.calls or self.is_stalled:  # callers that wait make no further calls
             self.failed = counts.failed
         self.rejected = self._excess(max(counts.refused, counts.denied), max(usual.refused, usual.denied))
         self.extra_ms = trends.extra_ms(now, normal)
@@ -57,6 +58,12 @@ class Symptoms:
     def can_block_caller(self) -> bool:
         """True if the extra time can keep a thread or a pooled connection busy, so that the caller's requests queue."""
         return self.is_slow and self.extra_ms >= 1000.0 * WINDOW_S / 2
+
+    @property
+    def can_fail_check(self) -> bool:
+        """True if its calls have lately hung or mostly failed, so that a caller's health check may fail with them."""
+        is_broken = self.is_stalled or self.can_block_caller or (self.failed > 0 and 2 * self.failed >= self.calls)
+        return is_broken and self.lasts()
 
     @property
     def surplus_failed(self) -> float:

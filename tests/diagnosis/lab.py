@@ -111,9 +111,10 @@ def blocked(address: str, port: int) -> Iterator[None]:
 
 
 class Application(http.server.ThreadingHTTPServer):
-    """An HTTP/1.1 application whose status and delay can be changed."""
+    """An HTTP/1.1 application whose status and delay can be changed. With an `upstream`, it relays that status."""
 
     status, delay_s = 200, 0.0
+    upstream: tuple[str, int] | None = None
 
     def handle_error(self, *_: object) -> None:
         """Ignore callers that disconnect."""
@@ -124,7 +125,7 @@ class _Handler(http.server.BaseHTTPRequestHandler):
 
     def do_GET(self) -> None:
         time.sleep(self.server.delay_s)
-        self.send_response(self.server.status)
+        self.send_response(get(*self.server.upstream)[0] if self.server.upstream else self.server.status)
         self.send_header("Content-Length", "0")
         self.end_headers()
 

@@ -8,6 +8,7 @@ users of Consul and Istio report, such as hashicorp/consul 4406 (unknown token),
 import base64
 import json
 import os
+import re
 import shutil
 import signal
 import socket
@@ -419,6 +420,34 @@ def test_a_route_leads_to_an_empty_subset(lab, host, api):
     host.put("/v1/agent/service/register", service)
     succeeds()
     passes(host)
+
+
+@pytest.mark.parametrize("has_left", [False, True], ids=["critical", "deregistered"])
+def test_a_version_has_crashed_and_the_other_has_no_weight(lab, host, has_left):
+    """`shop` fails its calls and its health check without `api`."""
+    subsets = {version: {"Filter": f"Service.Meta.version == {version}"} for version in ("v1", "v2")}
+    configure(host, "service-resolver", "api", Subsets=subsets)
+    splits = [{"Weight": 100, "ServiceSubset": "v1"}, {"Weight": 0, "ServiceSubset": "v2"}]
+    configure(host, "service-splitter", "api", Splits=splits)
+
+    def register(name, port, *upstream, version=""):
+        declared = {"local_bind_address": host.address, "local_bind_port": port + 1000}
+        upstreams = [{"destination_name": other, **declared} for other in upstream]
+        sidecar = {"port": port + 13000, "proxy": {"local_service_address": host.address, "upstreams": upstreams}}
+        service = {"id": name + version, "name": name, "port": port, "meta": {"version": version}}
+        check = {"http": f"http://{host.address}:{port}/", "interval": "1s"}
+        host.put("/v1/agent/service/register", service | {"check": check, "connect": {"sidecar_service": sidecar}})
+        return lab.application(host.address, port)
+
+    old = register("api", 8081, version="v1")
+    register("api", 8082, version="v2")
+    register("shop", 8083, "api").upstream = host.address, 9083
+    lab.traffic(host, "shop")()
+    old.status = 503
+    if has_left:
+        host.put("/v1/agent/service/deregister/apiv1", None)
+    first_finding(host, "^failure: services: api: .*likely root cause")
+    assert not re.search("shop: .*(likely root cause|also a suspect)", mesh(host, "check").output)
 
 
 def test_the_timeout_is_too_short(lab, host, api):

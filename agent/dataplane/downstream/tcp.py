@@ -10,9 +10,10 @@ from functools import partial
 from typing import Protocol
 
 from agent.dataplane.downstream.accepted import Accepted, Client
-from agent.dataplane.io.connection import HANDSHAKE_TIMEOUT_S, NEVER, Connection
+from agent.dataplane.io.connection import HANDSHAKE_TIMEOUT_S, NEVER, PEER_REVOKED, Connection
 from agent.dataplane.io.connection_states import HANDSHAKING
 from agent.dataplane.io.memory_socket import UNREAD_BYTES_MAX, Socket
+from agent.dataplane.io.peer_monitor import PEER_TIMED_OUT
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import ListenerMetrics
 from agent.dataplane.tls.records import RECORDS_BYTES_MAX
@@ -41,12 +42,14 @@ from mesh.proxy.retry import CONNECT_ATTEMPTS_MAX, REPLAY_BYTES_MAX, FailureKind
 from mesh.proxy.sidecar_config import BUSY_WAIT_S
 from mesh.proxy.unusual_requests import is_unusual
 from mesh.traffic.policy import PoolPolicy
-from mesh.traffic_metrics.instances import RESET
+from mesh.traffic_metrics.instances import RESET, UNACKNOWLEDGED
 
 _LOG = logging.getLogger("mesh.dataplane")
 
 BUSY_S = 1.0  # covers the pauses within a transaction
 ROLE_MOVED = "role_moved"
+IDLE_TIMEOUT = "idle_timeout"
+MAX_DURATION = "max_connection_duration_reached"
 _LATENCY_S_MIN = 0.001  # otherwise an instance in this worker would seem infinitely fast
 _GIVE_UP_S_MIN = 0.05  # a half-close that follows the client's bytes sooner only marks their end
 
@@ -93,7 +96,7 @@ class TcpAccepted(Accepted):
     __slots__ = (
         "_awaits_first_bytes", "_counted_in", "_counted_out", "_ends_at", "_failure", "_idle_s", "_is_counted",
         "_moves", "_owes_status", "_protocol", "_relay", "_retained", "_started_at", "_taken", "_tried", "_upstream",
-        "acceptor", "awaits_condition", "decision", "divert_tls", "drain", "first_service", "flags", "has_finished",
+        "acceptor", "awaits_condition", "cut_reason", "decision", "divert_tls", "drain", "first_service", "flags", "has_finished",
         "has_given_up", "has_stalled", "held", "hello_random", "imported", "is_returned", "named_endpoint",
         "on_response", "progressed_at", "server_name", "target", "termination", "waited_s",
     )  # fmt: skip
@@ -139,6 +142,7 @@ class TcpAccepted(Accepted):
         self.flags = ""
         self.decision = ""
         self.termination = ""
+        self.cut_reason = ""  # of `log_cut`
 
     def start(self) -> None:
         """Choose an endpoint and connect to it."""
@@ -270,6 +274,18 @@ class TcpAccepted(Accepted):
     def is_relaying(self) -> bool:
         """True once the connection is authorized and its upstream side is connected."""
         return self._relay is not None
+
+    @property
+    def relay(self) -> Relay | None:
+        return self._relay
+
+    @property
+    def upstream(self) -> TcpDialed | None:
+        return self._upstream
+
+    def log_cut(self, reason: str) -> None:
+        self.cut_reason = reason
+        super().log_cut(reason)
 
     @property
     def is_unanswered(self) -> bool:
@@ -553,9 +569,9 @@ class TcpAccepted(Accepted):
 
     def deadline_passed(self) -> None:
         if self.reactor.now >= self._ends_at:
-            self.flags, self.termination = "DT", "max_connection_duration_reached"
+            self.flags, self.termination = "DT", MAX_DURATION
         else:
-            self.termination = "idle_timeout"
+            self.termination = IDLE_TIMEOUT
         self.cut(self.termination)
 
     def lost(self, reason: str) -> None:
@@ -775,7 +791,8 @@ class TcpDialed(Dialed):
             if not self._downstream.has_stalled:
                 counted = self.endpoint.target.metrics.endpoint(self.endpoint.place)
                 counted.relays -= 1
-                counted.failed(RESET)
+                if reason != PEER_REVOKED:
+                    counted.failed(UNACKNOWLEDGED if reason == PEER_TIMED_OUT else RESET)
         self.relay.broke(self)
 
     def _is_session_over(self) -> bool:

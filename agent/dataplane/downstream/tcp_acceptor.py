@@ -2,6 +2,7 @@
 
 import ssl
 from collections.abc import Callable
+from typing import Final
 
 from agent.dataplane.downstream.accepted import Accepted, Client
 from agent.dataplane.downstream.acceptor import LISTENER_CLOSED, NO_LONGER_ALLOWED, NO_LONGER_TRUSTED, BaseAcceptor
@@ -11,21 +12,37 @@ from agent.dataplane.downstream.downstream_tls import DownstreamTls
 from agent.dataplane.downstream.idle_callers import IdleCallers
 from agent.dataplane.downstream.stats import ListenerStats
 from agent.dataplane.downstream.target_selection import TcpRouter
-from agent.dataplane.downstream.tcp import TcpAccepted
+from agent.dataplane.downstream.tcp import IDLE_TIMEOUT, MAX_DURATION, TcpAccepted
+from agent.dataplane.io.connection import PEER_REVOKED
 from agent.dataplane.io.listener import count_open, is_full
 from agent.dataplane.io.memory_socket import Socket
 from agent.dataplane.io.reactor import Reactor
+from agent.dataplane.telemetry.metrics import CutCounts
+from agent.dataplane.telemetry.stalled_relays import StalledRelays
 from agent.dataplane.telemetry.unanswered import UnansweredConnections
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.tls.sniffer import Outcome, Sniffer, any_client_hello
 from mesh.authz import Verdict
 from mesh.authz.observed import ObservedCall
+from mesh.model.destinations import caller_label
 from mesh.proxy.port_selection import selects_http
+from mesh.proxy.replies import OUTDATED_DETAILS
 from mesh.proxy.sni_index import LoopGuard
 from mesh.proxy.success import connection_outcome
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.proxyconfig.open_calls import rejects_relays
 from mesh.traffic.policy import PoolPolicy
+from mesh.traffic_metrics.cuts import CutReason
+
+_CUTS: Final[dict[str, CutReason]] = {
+    IDLE_TIMEOUT: "idle",
+    MAX_DURATION: "age",
+    NO_LONGER_ALLOWED: "denied",
+    NO_LONGER_TRUSTED: "untrusted",
+    PEER_REVOKED: "revoked",
+    LISTENER_CLOSED: "listener",
+    OUTDATED_DETAILS: "outdated",
+}
 
 
 class TcpAcceptor(BaseAcceptor):
@@ -46,6 +63,8 @@ class TcpAcceptor(BaseAcceptor):
         self.divert_tls: Callable[[TcpAccepted, bytes], bool] | None = None
         self.loops = LoopGuard()
         self.unanswered = UnansweredConnections()
+        self.stalled = StalledRelays()
+        self.cuts = CutCounts()
         self._idle = IdleCallers(tls, self._reopen)
         self._sniffers: set[Sniffer] = set()  # connections that TLS routes wait for
         self._denied_http: DeniedHttp | None = None  # created for the first such connection
@@ -306,6 +325,8 @@ class TcpAcceptor(BaseAcceptor):
             self.stats.istio.count_connection(accepted, is_closed=True)
         if self.authorizer is not None and accepted.is_relaying:
             self.authorizer.edges.count_end(accepted.caller, b"", b"", self.reactor.now)
+        if accepted.cut_reason in _CUTS and self.stats.inbound and accepted.is_relaying and accepted.caller.name:
+            self.cuts.count(caller_label(accepted.caller), _CUTS[accepted.cut_reason])
         if accepted.flags:
             self.metrics.flagged(accepted.flags)
         if accepted.flags and connection_outcome(accepted.flags) == "failure":

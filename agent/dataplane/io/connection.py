@@ -65,7 +65,7 @@ UPLOAD_IDLE_S: Final = 5.0  # for each DISCARDED_BYTES_MIN
 UPLOAD_BYTES_MAX: Final = 128 * 1024 * 1024
 
 HANDSHAKE_TIMED_OUT: Final = "the TLS handshake timed out"
-_REVOKED: Final = "the peer's certificate was revoked"
+PEER_REVOKED: Final = "the peer's certificate was revoked"
 _KERNEL_TIMED_OUT: Final = os.strerror(errno.ETIMEDOUT)
 _RESET_ON_CLOSE = struct.pack("ii", 1, 0)
 
@@ -836,8 +836,8 @@ class Connection(TransportOwner):
     def close_revoked(self) -> None:
         """Fail the connection, because its peer's certificate is revoked."""
         self.reset_on_close()
-        self.log_cut(_REVOKED)
-        self._lose(_REVOKED)
+        self.log_cut(PEER_REVOKED)
+        self._lose(PEER_REVOKED)
 
     def reset_on_close(self) -> None:
         with contextlib.suppress(OSError):  # already disconnected

@@ -25,6 +25,9 @@ TICK_S: Final = 0.25  # checks are rounded up to this, so that thousands of conn
 
 # Of `struct tcp_info`: probes, unacked, and the milliseconds since last_data_sent, last_data_recv and last_ack_recv.
 _TCP_INFO: Final = struct.Struct("=3xB20xI16xI4xII")
+# Likewise: retransmits, unacked, the same three times, and notsent_bytes.
+_DELIVERY_INFO: Final = struct.Struct("=2xB21xI16xI4xII84xI")
+_RETRANSMITS_MIN: Final = 4  # about three seconds; fewer may be a lossy link
 _ESTABLISHED: Final = 1  # of tcpi_state
 
 
@@ -46,6 +49,23 @@ def read_activity(sock: Socket) -> TcpActivity:
     probes, unacked, sent_ms, data_ms, ack_ms = info
     silent_ms = min(data_ms, ack_ms)
     return TcpActivity(silent_ms / 1000, data_ms / 1000, probes, unacknowledged=unacked > 0 and sent_ms < silent_ms)
+
+
+def undelivered_s(sock: Socket, *, is_silent: bool) -> tuple[float, float] | None:
+    """Return for how long the peer has acknowledged nothing, and has had no room for more. None if nothing waits.
+
+    `is_silent` means that it ignores keepalive probes.
+    """
+    try:
+        info = _DELIVERY_INFO.unpack(sock.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _DELIVERY_INFO.size))
+    except OSError, struct.error:
+        return None
+    retransmits, unacked, sent_ms, data_ms, ack_ms, unsent_bytes = info
+    if is_silent or retransmits >= _RETRANSMITS_MIN:
+        return min(data_ms, ack_ms) / 1000, 0.0
+    if unacked:
+        return 0.0, 0.0
+    return (0.0, sent_ms / 1000) if unsent_bytes else None
 
 
 def is_retransmitting(sock: Socket) -> bool:

@@ -13,6 +13,7 @@ from mesh.proxy.handshake_failures import REJECTED_PEERS_MAX
 from mesh.proxy.success import Outcome, is_error, request_outcome
 from mesh.proxy.target_report import TargetDetails
 from mesh.traffic_metrics.counts import BOUNDS_MS, NONE_STALLED, Counts, Stalled, trimmed
+from mesh.traffic_metrics.cuts import CUT_REASONS, CutReason
 from mesh.traffic_metrics.instances import CAUSES_MAX, RETRIED, SLOW_HANDSHAKE, UNREACHABLE
 
 LATENCY_BOUNDS_MS: Final[tuple[float, ...]] = BOUNDS_MS  # compiled code reads its own constants faster
@@ -30,6 +31,7 @@ def latency_bucket(milliseconds: float) -> int:
 
 ROUTES_MAX = 256  # per listener that get their own counters
 ENDPOINTS_MAX = 256  # per target, counting only those that get requests
+CUT_CALLERS_MAX = 1024  # per listener
 FLAGS_MAX = 64  # combinations of response flags, per listener
 OTHER = "other"
 STALL_AGES_S: Final = (5, 60, 600)  # the labels of the gauge of stalled requests
@@ -100,6 +102,20 @@ class StallCounts:
             self.requests -= 1
             self.failed -= is_error(outcome)
             self.refused -= outcome == "client_error"
+
+
+class CutCounts:
+    """The `Counts.cuts` of each caller of one inbound listener. `number` is as in `TargetMetrics`."""
+
+    __slots__ = ("callers", "number")
+
+    def __init__(self) -> None:
+        self.number = next(_numbers)
+        self.callers: dict[str, list[int]] = {}
+
+    def count(self, caller: str, reason: CutReason) -> None:
+        if caller in self.callers or len(self.callers) < CUT_CALLERS_MAX:
+            self.callers.setdefault(caller, [0] * len(CUT_REASONS))[CUT_REASONS.index(reason)] += 1
 
 
 def stalled_since(starts: Iterable[float], now: float) -> Stalled:
@@ -263,7 +279,7 @@ class EndpointMetrics:
     `take` reports the attempts to the agent, with TCP connections and with the causes of failures.
     """
 
-    __slots__ = ("_failures", "_taken", "errors", "refused", "relays", "requests", "total_ms")
+    __slots__ = ("_failures", "_taken", "errors", "refused", "relays", "requests", "stalled", "total_ms")
 
     def __init__(self) -> None:
         self.requests = 0
@@ -271,6 +287,7 @@ class EndpointMetrics:
         self.relays = 0  # the established TCP connections, without those that were reset
         self.total_ms = 0.0  # of the requests with one attempt, since the last report
         self.refused = 0  # the 4xx responses and their equivalents in gRPC, likewise
+        self.stalled: dict[int, str] = {}  # the cause for each established connection that has stalled, likewise
         self._failures: dict[str, int] = {}
         self._taken = 0
 

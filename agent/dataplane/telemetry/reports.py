@@ -35,7 +35,7 @@ class TrafficCounters:
 
     def _keep_instances(self, rows: Iterable[InstanceMetrics]) -> None:
         if len(self._instances) < ROWS_MAX:
-            self._instances += [row for row in rows if row.succeeded or row.failures]
+            self._instances += [replace(row, stalls={}) for row in rows if row.succeeded or row.failures]
 
     def calls(self, acceptors: list[Acceptor]) -> tuple[Counted, ...]:
         """Return the counters since the worker started. Those that can no longer change are in it for the last time."""

@@ -24,16 +24,26 @@ from mesh.traffic_metrics.memory import Counted
 
 
 class _OpenCalls:
-    """The open relays or long HTTP calls of a listener, by the number of each `TargetMetrics` that they count for.
+    """The open relays or the long HTTP calls, by the number of each `TargetMetrics` that they count for.
 
-    Visiting them for each report costs nothing per byte.
+    Visiting them for each report costs nothing per byte. `stalled_at` has the starts of the relays' stalls.
     """
 
-    def __init__(self, acceptor: Acceptor) -> None:
+    def __init__(self) -> None:
         self.total = 0
         self.counts: Counter[int] = Counter()
+        self.stalled_at: dict[int, dict[int, float]] = {}
+
+    def scan(self, acceptor: Acceptor) -> int:
+        """Add a listener's calls, and return their number."""
+        before = self.total
         if isinstance(acceptor, TcpAcceptor):
             acceptor.scan_unanswered()
+            if not acceptor.stats.inbound:
+                for relay, since in acceptor.stalled.scan(acceptor.accepted, acceptor.reactor.time()).items():
+                    own = relay.target.metrics
+                    for metrics in [own, own.of_imported(relay.imported)] if relay.imported else [own]:
+                        self.stalled_at.setdefault(metrics.number, {})[id(relay)] = since
             for relay in acceptor.accepted:
                 if relay.is_relaying:
                     relay.count_bytes()
@@ -47,6 +57,10 @@ class _OpenCalls:
                 target = exchange.plan.target
                 if isinstance(target, PooledTarget):
                     self._add(target, exchange.imported, accepted.remote_calls)
+        return self.total - before
+
+    def stalls(self, metrics: TargetMetrics, *, is_http: bool) -> dict[int, float]:
+        return metrics.stalls.asked_at if is_http else self.stalled_at.get(metrics.number, {})
 
     def _add(self, target: PooledTarget, imported: str, remote_calls: TargetMetrics | None) -> None:
         self.total += 1
@@ -61,18 +75,19 @@ def count_calls(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
     """Yield the calls to mesh services and gateways, those from other clusters, and those that end here."""
     # Several listeners have calls to a group of peers, and to the targets of a listener whose relays they have adopted.
     callers: dict[tuple[PooledTarget, bool], str] = {}
-    open_calls: dict[bool, Counter[int]] = {False: Counter(), True: Counter()}  # by whether they are HTTP
+    open_calls = {False: _OpenCalls(), True: _OpenCalls()}  # by whether they are HTTP
     for acceptor in acceptors:
         if isinstance(acceptor, TcpAcceptor) and acceptor.router.sni_index is not None:
             continue  # the sidecars at both ends count the calls that a mesh gateway relays
         service, number = acceptor.stats.service_name, acceptor.number
         is_http = isinstance(acceptor, HttpAcceptor)
         authorizer, protocol = acceptor.authorizer, "http" if is_http else "tcp"
-        opened, now = _OpenCalls(acceptor), acceptor.reactor.time()
+        opened, now = open_calls[is_http], acceptor.reactor.time()
+        still_open = opened.scan(acceptor)
         if isinstance(acceptor, HttpAcceptor) and acceptor.edge is not None:
-            yield from _gateway_requests(number, service, acceptor.metrics, opened.total, now)
+            yield from _gateway_requests(number, service, acceptor.metrics, still_open, now)
         elif not is_http and isinstance(acceptor.tls, GatewayTls):
-            yield from _gateway_connections(number, service, acceptor.metrics, opened.total)
+            yield from _gateway_connections(number, service, acceptor.metrics, still_open)
         elif authorizer is not None:
             for source, denied, unreached in authorizer.edges.totals():
                 ends = (authorizer.caller, authorizer.service) if authorizer.caller else (source, service)
@@ -83,8 +98,10 @@ def count_calls(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
                 if as_requests:
                     yield Counted(number, *ends, "http", Counts(denied=as_requests))
         for source, metrics in tuple(acceptor.stats.remote_callers.items()):
-            yield _counted((source, service), metrics, opened.counts, now, is_http=is_http)
-        open_calls[is_http].update(opened.counts)
+            yield _counted((source, service), metrics, opened, now, is_http=is_http)
+        if isinstance(acceptor, TcpAcceptor):
+            for source, cuts in acceptor.cuts.callers.items():
+                yield Counted(acceptor.cuts.number, source, service, "tcp", Counts(cuts=trimmed(cuts)))
         for routed in targets_of((acceptor,)):
             callers[routed, is_http or isinstance(routed, PeerGroup)] = service
     for (target, is_http), caller in callers.items():
@@ -129,7 +146,8 @@ def _attempts(service: str, target: PooledTarget, endpoint: Endpoint, name: str)
     if counted is None:
         return None
     succeeded, failures = counted.take()
-    if not (succeeded or failures):
+    stalls, counted.stalled = dict(Counter(counted.stalled.values())), {}
+    if not (succeeded or failures or stalls):
         return None
     total_ms, refused, counted.total_ms, counted.refused = counted.total_ms, counted.refused, 0.0, 0
     return InstanceMetrics(
@@ -141,6 +159,7 @@ def _attempts(service: str, target: PooledTarget, endpoint: Endpoint, name: str)
         version=instance_version(dict(endpoint.config.metadata), endpoint.config.tags) if name else "",
         total_ms=total_ms,
         refused=refused,
+        stalls=stalls,
     )
 
 
@@ -215,27 +234,28 @@ def _gateway_connections(number: int, gateway: str, metrics: ListenerMetrics, st
 
 
 def _counted(
-    ends: tuple[str, str], metrics: TargetMetrics, opened: Counter[int], now: float, *, is_http: bool
+    ends: tuple[str, str], metrics: TargetMetrics, opened: _OpenCalls, now: float, *, is_http: bool
 ) -> Counted:
     counts, protocol = counts_of(metrics, is_http=is_http), "http" if is_http else "tcp"
-    stalled = stalled_since(metrics.stalls.asked_at.values() if is_http else (), now)
-    return Counted(metrics.number, ends[0], ends[1], protocol, counts, open=opened[metrics.number], stalled=stalled)
+    stalled = stalled_since(opened.stalls(metrics, is_http=is_http).values(), now)
+    still_open = opened.counts[metrics.number]
+    return Counted(metrics.number, ends[0], ends[1], protocol, counts, open=still_open, stalled=stalled)
 
 
 def _outbound_calls(
-    source: str, destination: str, metrics: TargetMetrics, opened: Counter[int], now: float, *, is_http: bool
+    source: str, destination: str, metrics: TargetMetrics, opened: _OpenCalls, now: float, *, is_http: bool
 ) -> Iterator[Counted]:
     """Yield the calls that each remote service got, and the rest as those of the target's own service."""
     protocol, rest = "http" if is_http else "tcp", counts_of(metrics, is_http=is_http)
-    still_open = opened[metrics.number]
+    still_open = opened.counts[metrics.number]
     if not rest.requests and not still_open:
         return
-    starts = metrics.stalls.asked_at if is_http else {}
+    starts = opened.stalls(metrics, is_http=is_http)
     for label, part in tuple(metrics.imported.items()):
         row = _counted((source, label), part, opened, now, is_http=is_http)
         rest = rest.since(row.counts)
         still_open -= row.open
-        starts = {key: at for key, at in starts.items() if key not in part.stalls.asked_at}
+        starts = {key: at for key, at in starts.items() if key not in opened.stalls(part, is_http=is_http)}
         yield row
     stalled = stalled_since(starts.values(), now)
     yield Counted(metrics.number, source, destination, protocol, rest, open=still_open, stalled=stalled)

@@ -16,7 +16,8 @@ _SUCCESSES_MAX: Final = 100  # so that a service that stops responding by design
 _ONE_WAY_WEIGHT: Final = 4  # the responses that one connection without any outweighs
 
 
-def _key(accepted: TcpAccepted) -> str:
+def service_key(accepted: TcpAccepted) -> str:
+    """Return the service and the port of a connection, which are the same for all versions."""
     name = accepted.target.name
     return accepted.target.config.service + name.removeprefix(without_port(name))
 
@@ -32,7 +33,7 @@ class UnansweredConnections:
         endpoint = accepted.endpoint
         if endpoint is None or accepted.has_given_up or accepted.target.dynamic is not None:
             return
-        key = _key(accepted)
+        key = service_key(accepted)
         operation = self._operations.get(key)
         if operation is None:
             if len(self._operations) >= OPERATIONS_MAX:
@@ -62,7 +63,7 @@ class UnansweredConnections:
         waiting = self._waiting(accepted, now)
         if waiting is not None and waiting.quiet_s >= ABANDON_S:
             _count(accepted)
-        elif (operation := self._operations.get(_key(accepted))) is not None:
+        elif (operation := self._operations.get(service_key(accepted))) is not None:
             operation.successes = max(0, operation.successes - _ONE_WAY_WEIGHT)
 
     def _waiting(self, accepted: TcpAccepted, now: float) -> Waiting | None:
@@ -70,7 +71,7 @@ class UnansweredConnections:
         endpoint = accepted.endpoint
         if endpoint is None or not accepted.awaits_response:
             return None
-        operation = self._operations.get(_key(accepted))
+        operation = self._operations.get(service_key(accepted))
         if operation is None or operation.successes < SUCCESSES_MIN:
             return None
         quiet_s = now - accepted.progressed_at

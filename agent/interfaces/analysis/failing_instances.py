@@ -40,7 +40,8 @@ class FailingInstance(TypedDict):
     Causes: Annotated[
         dict[str, int],
         "The failures by cause, most frequent first: `status-N`, `grpc-N`, `unreachable`, `reset`, `timeout`, "
-        "`handshake-timeout`, `invalid-response`, `stalled`, `cancelled` or `retried`",
+        "`handshake-timeout`, `invalid-response`, `stalled`, `unacknowledged`, `cancelled` or `retried`. The TCP "
+        "connections that are stalled now precede them, as `unread` or `unacknowledged`.",
     ]
     Ejection: Annotated[str, "The reason why callers avoid the instance now; empty if none does"]
     EjectedS: Annotated[int, "The seconds since the earliest of these ejections"]
@@ -80,7 +81,7 @@ def failing_instances(
     rows: Iterable[InstanceMetrics], edges: Sequence[EdgeMetrics], authorizer: AclAuthorizer
 ) -> Iterator[FailingInstance]:
     """Yield the instances with a problem that the caller may read, in the order of `rows`."""
-    denying = {fold(one.destination) for one in edges if one.protocol == "tcp" and one.counts.denied}
+    denying = {fold(one.destination) for one in edges if one.protocol == "tcp" and (one.counts.denied or one.counts.cuts)}
     visible = [_without_denials(one) if fold(one.service) in denying else one for one in rows]
     visible = [one for one in visible if may_read_instance(one, authorizer)]
     # A redeployed container has a new ID at its predecessor's address, and is not another instance.
@@ -99,7 +100,7 @@ def failing_instances(
             "Address": one.address,
             "Attempts": one.succeeded + one.failed,
             "Failed": one.failed,
-            "Causes": causes,
+            "Causes": one.stalls | causes,
             "Ejection": one.ejection,
             "EjectedS": round(one.ejected_s),
             "CallerNodes": callers,
@@ -115,13 +116,13 @@ def summarize(texts: Sequence[str]) -> str:
 
 
 def _without_denials(one: InstanceMetrics) -> InstanceMetrics:
-    """Drop the resets, which is all that a caller sees of a denied connection."""
+    """Drop the resets, which is all that a caller sees of a connection that Mesh has denied or cut."""
     return replace(one, failures={cause: count for cause, count in one.failures.items() if cause != RESET})
 
 
 def _is_failing(one: InstanceMetrics) -> bool:
     # Callers stop using a frozen instance after a few calls. An ejection for being slow is no failure.
-    if one.ejection not in ("", "slow") or (one.unanswered_s and STALLED in one.failures):
+    if one.stalls or one.ejection not in ("", "slow") or (one.unanswered_s and STALLED in one.failures):
         return True
     if not one.succeeded and one.failures.get(UNREACHABLE, 0) + one.failures.get(SLOW_HANDSHAKE, 0) >= _CONNECTS_MIN:
         return True
@@ -151,6 +152,7 @@ def _describe(one: InstanceMetrics, cause: str, callers: Sequence[str], *, has_e
     if has_error_rate:
         amount = "all" if not one.succeeded else "most" if one.failed > one.succeeded else "some"
     facts = [f"{describe_cause(cause)} ({amount} attempts)"] if cause else []
+    facts += [f"{describe_cause(why)} ({format_count(count, 'connection')})" for why, count in one.stalls.items()]
     if one.ejection:
         facts.append(f"ejected for {format_duration(round(one.ejected_s))} ({one.ejection.replace('_', ' ')})")
     if callers:

@@ -8,7 +8,7 @@ from agent.interfaces.analysis.failing_instances import NAMED_MAX, may_read_inst
 from agent.interfaces.analysis.traffic_metrics import FAILURES_MIN, format_share
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.changes import may_see
-from mesh.errors import format_list
+from mesh.errors import format_count, format_list
 from mesh.model.change import Change, concerns, retirement
 from mesh.model.destinations import is_local
 from mesh.names import fold
@@ -204,6 +204,8 @@ def _failures(inbound: Sequence[EdgeMetrics]) -> str:
     """Describe a service's failures with the error rate of all its calls, which the tables and the graph show too."""
     total = max(by_destination(inbound), key=lambda row: (row.counts.failed, sum(row.stalled.ages)))
     counts, hanging = shown_counts(total), sum(total.stalled.ages)
+    if hanging and total.protocol == "tcp":
+        return f"{format_count(hanging, 'connection')} cannot deliver data to it"
     if hanging > counts.failed:  # a call counts as failed only in the minute in which it began to hang
         return "1 call hangs" if hanging == 1 else f"{hanging} calls hang"
     edges = [edge for edge in inbound if edge.protocol == total.protocol]
@@ -221,7 +223,7 @@ def _failures(inbound: Sequence[EdgeMetrics]) -> str:
 def _where(suspect: Suspect, instances: Sequence[InstanceMetrics]) -> str:
     if suspect.kind == "down":
         return ""  # the instances differ only in their last calls
-    used = [row for row in instances if row.succeeded or row.failed]
+    used = [row for row in instances if row.succeeded or row.failed or row.stalls]
     bad = worst_instances(used, is_slow=suspect.kind == "slow")
     if suspect.version:
         bad = [row for row in used if row.version == suspect.version]

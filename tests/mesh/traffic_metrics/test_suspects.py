@@ -3,8 +3,11 @@
 import pytest
 from msgspec.structs import replace
 
-from mesh.traffic_metrics.counts import Counts
-from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest
+from mesh.traffic_metrics.catalog import Catalog
+from mesh.traffic_metrics.counts import Counts, Stalled
+from mesh.traffic_metrics.cuts import CUT_REASONS
+from mesh.traffic_metrics.instances import InstanceMetrics
+from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, without_denied_failures
 from mesh.traffic_metrics.suspects import rank
 from mesh.traffic_metrics.trends import Period, Trend, onset
 from tests.sim.incidents import FAULTS, Application, Service, counts_of, disturb, histogram, inject
@@ -167,6 +170,53 @@ GRAPHS = {
 def test_the_suspects_of_a_graph(name):
     edges, expected = GRAPHS[name]
     assert [suspect.service for suspect in rank(edges).suspects] == expected
+
+
+def stalled(connections=1):
+    """Return a pool with short waits, some of whose connections cannot deliver their data."""
+    hanging = Stalled(ages=histogram([6.0] * connections), oldest_s=6.0)
+    trend = Trend(normal=Period(counts=Counts(bytes_sent=100, bytes_received=100, total_ms=100.0)))
+    return EdgeMetrics("web", "db", "tcp", 0.0, Counts(requests=9, bytes_sent=1), open=9, stalled=hanging, trend=trend)
+
+
+@pytest.mark.parametrize("has_callers", [True, False])
+@pytest.mark.parametrize(
+    ("upstream", "kind"),
+    [(stalled(), "failing"), (tcp(100), "silent"), (edge("web>db", failed=100), "failing")],
+    ids=["stalled", "silent", "failing"],
+)
+def test_a_broken_upstream_outranks_a_caller_that_fails_its_check(upstream, kind, has_callers):
+    edges = [upstream, edge(">web", failed=100)][: 1 + has_callers]
+    ranking = rank(edges, catalog=Catalog(down=frozenset({"web"})))
+    assert [(one.service, one.kind, one.affected) for one in ranking.suspects] == [("db", kind, ("web",))]
+    assert ranking.explained == {"web": ["db"]}
+
+
+@pytest.mark.parametrize("calls", [[edge("web>db", failed=5)], [edge("web>db", failed=100), edge("db>web", failed=100)]])
+def test_a_service_that_is_down_stays_the_suspect_beside_a_few_failures_or_its_own_victim(calls):
+    suspects = rank([edge(">web", failed=100), *calls], catalog=Catalog(down=frozenset({"web", "db"}))).suspects
+    assert ("web", "down") in [(one.service, one.kind) for one in suspects]
+
+
+@pytest.mark.parametrize(("cause", "nodes"), [("unacknowledged", ("n2",)), ("unread", None)])
+def test_a_peer_that_stops_acknowledging_names_its_host(cause, nodes):
+    catalog = Catalog(nodes={"web": frozenset({"n0", "n1"}), "db": frozenset({"n2", "n3"})})
+    rows = [
+        InstanceMetrics(service="db", id="n2/db", address="a", stalls={cause: 1}, nodes=("n0", "n1")),
+        InstanceMetrics(service="db", id="n3/db", address="b", succeeded=9),
+    ]
+    ranking = rank([edge(">web", 20, 4000), stalled()], instances=rows, catalog=catalog)
+    assert (ranking.nodes and ranking.nodes.nodes, [one.service for one in ranking.suspects]) == (
+        nodes,
+        [] if nodes else ["db"],
+    )
+
+
+@pytest.mark.parametrize(("reason", "expected"), [("untrusted", []), ("idle", ["web"])])
+def test_connections_that_mesh_has_cut_accuse_neither_end(reason, expected):
+    cuts = tuple(4 * (one == reason) for one in CUT_REASONS)
+    pool = without_denied_failures(EdgeMetrics("web", "db", "tcp", 0.0, Counts(requests=4, failed=4, cuts=cuts)))
+    assert [one.service for one in rank([edge(">web", failed=15), pool]).suspects] == expected
 
 
 @pytest.mark.parametrize(

@@ -48,7 +48,7 @@ def with_suspects(
         name = suspect.service
         victims = [fold(caller) for caller in suspect.affected if caller in traffic.explained_by]
         causes = dict.fromkeys(victims, name) | causes
-        level = worst_level((fold(name), *victims))
+        level = "failure" if any(victim in reported for victim in victims) else worst_level((fold(name), *victims))
         # A caller's own host blocks a denied upstream, so that edge has no denials. It only stops.
         if callee := next((row.destination for row in stopped if row.source == name), ""):
             causes |= dict.fromkeys((fold(name), *victims), callee)

@@ -48,6 +48,7 @@ from mesh.model.summary import CatalogSummary
 from mesh.names import fold
 from mesh.traffic_metrics.catalog import Catalog, catalog_of
 from mesh.traffic_metrics.counts import Counts, percentile
+from mesh.traffic_metrics.cuts import cuts_of
 from mesh.traffic_metrics.memory import WINDOW_S_MAX
 from mesh.traffic_metrics.report import (
     EdgeMetrics,
@@ -99,8 +100,15 @@ class Golden(TypedDict):
     Open: Annotated[
         int, "The TCP connections that are open now, or the HTTP calls in flight for over 5 s, such as WebSockets"
     ]
-    Stalled: NotRequired[Annotated[int, "The part of `Open` that hangs. Each counted as failed when it was found."]]
+    Stalled: NotRequired[Annotated[int, "The part of `Open` that hangs. A request counted as failed when it was found."]]
     StalledS: NotRequired[Annotated[int, "The age of the oldest of those, in seconds"]]
+    Closed: NotRequired[
+        Annotated[
+            dict[str, int],
+            "The TCP connections that the destination's sidecar has reset, which are not in `Failed`, by reason: "
+            "`idle`, `age`, `denied`, `untrusted`, `revoked`, `listener` or `outdated`",
+        ]
+    ]
     CallsSinceFailure: NotRequired[Annotated[int, "The calls since the last failure, if none has failed for 10 s"]]
     BytesSent: Annotated[int, "The bytes that callers sent over TCP connections"]
     BytesReceived: Annotated[int, "The bytes that callers received over TCP connections"]
@@ -551,6 +559,8 @@ def golden_metrics(edge: EdgeMetrics) -> Golden:
         row["MeanMs"] = round((counts.total_ms + estimate_ms(edge.stalled.ages)) / sum(counts.latencies), 2)
     if edge.stalled.ages:
         row["Stalled"], row["StalledS"] = sum(edge.stalled.ages), round(edge.stalled.oldest_s)
+    if counts.cuts:
+        row["Closed"] = cuts_of(counts)
     if counts.failed and edge.trend.calls_since_failure is not None:
         row["CallsSinceFailure"] = edge.trend.calls_since_failure
     return row
