@@ -15,7 +15,14 @@ from msgspec.structs import replace
 
 from mesh.names import fold
 from mesh.traffic_metrics.catalog import Catalog
-from mesh.traffic_metrics.instances import UNACKNOWLEDGED, UNREACHABLE, InstanceMetrics, is_response, node_of, worst_instances
+from mesh.traffic_metrics.instances import (
+    UNACKNOWLEDGED,
+    UNREACHABLE,
+    InstanceMetrics,
+    is_response,
+    node_of,
+    worst_instances,
+)
 from mesh.traffic_metrics.symptoms import CALLS_MIN, STANDS_OUT, Symptoms
 
 _PLACES_MAX: Final = 20  # each costs a pass over the edges

@@ -207,7 +207,9 @@ class Memory:
                 without_latency(row) if (row.service, row.address) in measured else row for row in reading.instances
             )
             rows = (replace(row, refused_polls=1 << age) if row.refused else row for row in rows)
-            total.add(replace(row, ejection="", ejected_s=0.0, unanswered_s=0.0, stalls={}) if age else row for row in rows)
+            total.add(
+                replace(row, ejection="", ejected_s=0.0, unanswered_s=0.0, stalls={}) if age else row for row in rows
+            )
             measured.update((row.service, row.address) for row in reading.instances if row.succeeded)
         return total.of_troubled_services(degraded)
 
@@ -262,7 +264,7 @@ class Memory:
         }
 
     def recorded_from(self, service: str = "") -> int:
-        """Return the first minute that has all of this host's calls to `service`, or 0 if it is not known to call it."""
+        """Return the first minute that has all of this host's calls to `service`, or 0 if none is known."""
         first = int((self._first_read_at + self.unix_offset_s) // 60)
         if service in self._called_earlier or (not service and self._called_earlier):
             return first + 1

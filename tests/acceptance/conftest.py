@@ -12,12 +12,13 @@ from tests.packages.machines import ROOT
 
 PLATFORM = "kubernetes" if os.environ.get(IMAGE_VARIABLE) else "hosts"
 collect_ignore = ["on_hosts" if PLATFORM == "kubernetes" else "on_kubernetes"]
+OWN_HOSTS = ("test_patroni.py", "test_long_connections.py")
 
 
 @pytest.hookimpl(trylast=True)
 def pytest_collection_modifyitems(items):
-    """Patroni's hosts end before the shops start, and no step disturbs the shops before the test of their health."""
-    items.sort(key=lambda item: (item.path.name != "test_patroni.py", item.path.name != "test_healthy.py"))
+    """Other hosts end before the shops start, and no step disturbs the shops before the test of their health."""
+    items.sort(key=lambda item: (item.path.name not in OWN_HOSTS, item.path.name != "test_healthy.py"))
 
 
 @pytest.fixture(scope="session", autouse=True)

@@ -96,9 +96,9 @@ class TcpAccepted(Accepted):
     __slots__ = (
         "_awaits_first_bytes", "_counted_in", "_counted_out", "_ends_at", "_failure", "_idle_s", "_is_counted",
         "_moves", "_owes_status", "_protocol", "_relay", "_retained", "_started_at", "_taken", "_tried", "_upstream",
-        "acceptor", "awaits_condition", "cut_reason", "decision", "divert_tls", "drain", "first_service", "flags", "has_finished",
-        "has_given_up", "has_stalled", "held", "hello_random", "imported", "is_returned", "named_endpoint",
-        "on_response", "progressed_at", "server_name", "target", "termination", "waited_s",
+        "acceptor", "awaits_condition", "cut_reason", "decision", "divert_tls", "drain", "first_service", "flags",
+        "has_finished", "has_given_up", "has_stalled", "held", "hello_random", "imported", "is_returned",
+        "named_endpoint", "on_response", "progressed_at", "server_name", "target", "termination", "waited_s",
     )  # fmt: skip
 
     def __init__(

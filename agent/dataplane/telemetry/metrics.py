@@ -416,7 +416,7 @@ class TargetMetrics:
         if found is None:
             if len(self.endpoints) >= ENDPOINTS_MAX:
                 host = OTHER
-            found = self.endpoints.setdefault(host, self.removed.pop(host, None) or EndpointMetrics())
+            found = self.endpoints.setdefault(host, self.removed.pop(host, EndpointMetrics()))
         return found
 
     def keep_endpoints(self, hosts: Set[str]) -> None:

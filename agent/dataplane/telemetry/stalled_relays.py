@@ -69,7 +69,11 @@ class StalledRelays:
             if seen.reply_bytes:
                 replies.rests_on(seen.reply_bytes, accepted.progressed_at)
         for accepted, _, seen in relays:
-            if seen.reply_bytes and now - accepted.progressed_at >= STALL_S and replies.is_notice(seen.reply_bytes, now):
+            if (
+                seen.reply_bytes
+                and now - accepted.progressed_at >= STALL_S
+                and replies.is_notice(seen.reply_bytes, now)
+            ):
                 accepted.waited_s += now - max(self._scanned_at, accepted.progressed_at)
 
 

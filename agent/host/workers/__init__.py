@@ -31,7 +31,8 @@ a listening socket resets the connections in its backlog, so sockets outlive the
 - Replacement (`mesh workers -replace`, or a different `agent.system.worker_code` digest). The new process has sockets
   and configuration before the old one stops accepting. The old one then drains: HTTP/1.1 responses carry `connection:
   close`, idle connections get 30 s for one more request, and streams and WebSockets continue until `proxy_drain_time`
-  (10 min). An agent that restarts midway finds both, and identifies the pair by their sockets' inodes.
+  (10 min). An agent that restarts midway finds both, and identifies the pair by their sockets' inodes. The old process
+  exits once the agent has read its final counters.
 - Retention. After an upgrade, the old worker drains without a deadline (`mesh.proxy.retention`). Each agent stays
   connected to the replaced workers (`replaced`). Retained ones drop the proxies that have no connection, once the agent
   has read their counters.

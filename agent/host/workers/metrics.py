@@ -67,7 +67,7 @@ class WorkerMetrics:
             return await trio.to_thread.run_sync(self._statistics.merged, texts.values(), of_replaced) + own
 
     async def count(self, worker: Worker) -> None:
-        """Pass a worker's traffic counters to `counts`. Some are in only one reply, so this waits even for a late one."""
+        """Pass a worker's traffic counters to `counts`. Some are in only one reply, so this waits for a late one."""
         with suppress(LimitExceeded, Unreachable):
             async with worker.counting:
                 reply = await worker.client.call(Count(), timeout_s=HUNG_S)

@@ -33,7 +33,7 @@ def accounts_of(sidecars: Iterable[SidecarConfig]) -> frozenset[tuple[str, str]]
 class TrafficMetricsReader:
     """A task that polls the proxy workers' traffic metrics and stores their history.
 
-    Most arguments are functions. `unix_time_s` returns a time that all agents agree on, because their metrics are summed
+    Most arguments are functions. `unix_time_s` returns a time that all agents agree on, as their metrics are summed
     by minute. `certificate_ends` returns the certificate expiry times of local services. `silent` returns the local
     services whose application is not listening. `on_denied` gets the callers and callees of the calls that the
     callees' sidecars have just denied.

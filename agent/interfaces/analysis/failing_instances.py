@@ -81,7 +81,9 @@ def failing_instances(
     rows: Iterable[InstanceMetrics], edges: Sequence[EdgeMetrics], authorizer: AclAuthorizer
 ) -> Iterator[FailingInstance]:
     """Yield the instances with a problem that the caller may read, in the order of `rows`."""
-    denying = {fold(one.destination) for one in edges if one.protocol == "tcp" and (one.counts.denied or one.counts.cuts)}
+    denying = {
+        fold(one.destination) for one in edges if one.protocol == "tcp" and (one.counts.denied or one.counts.cuts)
+    }
     visible = [_without_denials(one) if fold(one.service) in denying else one for one in rows]
     visible = [one for one in visible if may_read_instance(one, authorizer)]
     # A redeployed container has a new ID at its predecessor's address, and is not another instance.

@@ -1,4 +1,4 @@
-"""An API hangs on its pooled connections, and so fails its check. The first finding names the cause, and not the API."""
+"""An API hangs on its pooled connections, and so fails its check. The first finding names the cause."""
 
 import json
 import time
@@ -7,6 +7,7 @@ import pytest
 
 from tests.acceptance.application import HERE
 from tests.acceptance.findings import shown_findings
+from tests.acceptance.on_hosts.diagnosis import describe, is_suspect
 from tests.acceptance.on_hosts.patroni import PATRONI_ROOT
 from tests.packages.machines import mounted
 from tests.packages.workload_hosts import workload_hosts, write, write_unit
@@ -58,9 +59,9 @@ def wait_for_first_finding(host, is_expected):
     def is_steady():
         found = sorted(shown_findings(host.run("mesh check -format=json")[1]), key=lambda finding: finding["Rank"])
         first = found[0]
-        print(f"after {time.monotonic() - began:.0f} s: {first['Result']} {first['Code']}: {first['Name']}: {first['Text']}")
+        print(f"after {time.monotonic() - began:.0f} s: {describe(first)}")
         of_api = [finding for finding in found if finding["Name"] == "orders"]
-        assert not any("likely root cause" in finding["Text"] for finding in of_api), found
+        assert not any(map(is_suspect, of_api)), found
         hits.append(is_expected(first) and any(finding["Code"] == "instances-critical" for finding in of_api))
         return hits[-STEADY_RUNS:] == [True] * STEADY_RUNS
 

@@ -192,7 +192,9 @@ def test_a_broken_upstream_outranks_a_caller_that_fails_its_check(upstream, kind
     assert ranking.explained == {"web": ["db"]}
 
 
-@pytest.mark.parametrize("calls", [[edge("web>db", failed=5)], [edge("web>db", failed=100), edge("db>web", failed=100)]])
+@pytest.mark.parametrize(
+    "calls", [[edge("web>db", failed=5)], [edge("web>db", failed=100), edge("db>web", failed=100)]]
+)
 def test_a_service_that_is_down_stays_the_suspect_beside_a_few_failures_or_its_own_victim(calls):
     suspects = rank([edge(">web", failed=100), *calls], catalog=Catalog(down=frozenset({"web", "db"}))).suspects
     assert ("web", "down") in [(one.service, one.kind) for one in suspects]

@@ -100,7 +100,9 @@ class Golden(TypedDict):
     Open: Annotated[
         int, "The TCP connections that are open now, or the HTTP calls in flight for over 5 s, such as WebSockets"
     ]
-    Stalled: NotRequired[Annotated[int, "The part of `Open` that hangs. A request counted as failed when it was found."]]
+    Stalled: NotRequired[
+        Annotated[int, "The part of `Open` that hangs. A request counted as failed when it was found."]
+    ]
     StalledS: NotRequired[Annotated[int, "The age of the oldest of those, in seconds"]]
     Closed: NotRequired[
         Annotated[
