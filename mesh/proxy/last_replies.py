@@ -7,9 +7,10 @@ acknowledgement. If one rests on a reply of another size, and no other makes pro
 
 from typing import Final
 
-from mesh.proxy.stalls import STALL_S, SUCCESSES_MIN
+from mesh.proxy.stalls import STALL_S
 
 _USUAL_SHARE: Final = 0.8  # of the samples
+_SAMPLES_MIN: Final = 5  # one connection gives so many in a minute
 _SAMPLES_MAX: Final = 128  # the latest
 
 
@@ -25,7 +26,7 @@ class LastReplies:
         """Record the replies that clients were content with, because they have gone on to further exchanges."""
         samples = self._sizes = (self._sizes + sizes)[-_SAMPLES_MAX:]
         median = sorted(samples)[len(samples) // 2]
-        self._usual = median if samples.count(median) >= max(SUCCESSES_MIN, _USUAL_SHARE * len(samples)) else 0
+        self._usual = median if samples.count(median) >= max(_SAMPLES_MIN, _USUAL_SHARE * len(samples)) else 0
 
     def rests_on(self, size: int, at: float) -> None:
         """Record a connection's last reply, which arrived at the time `at`."""
