@@ -10,6 +10,7 @@ from ipaddress import IPv4Address, IPv6Address, ip_address
 from typing import Final, NamedTuple
 
 from agent.system.net.netlink import Channel, attributes, query
+from mesh.model.host_workloads import UNIT_ADDRESS
 
 _SOCK_DIAG: Final = 4  # this and the following constants and structs are from sock_diag(7)
 _BY_FAMILY: Final = 20
@@ -102,9 +103,13 @@ def without_listener(addresses: Iterable[tuple[str, int]]) -> frozenset[tuple[st
                 by_port.setdefault(listener.port, []).append(listener)
     except OSError:
         return frozenset()
-    return frozenset(
-        (address, port) for address, port in wanted if not any(one.accepts(address) for one in by_port.get(port, ()))
-    )
+
+    def is_served(address: str, port: int) -> bool:
+        # For a unit that listens only on loopback, a firewall rule translates the address.
+        reached = (address, "127.0.0.1") if address == UNIT_ADDRESS else (address,)
+        return any(listener.accepts(one) for listener in by_port.get(port, ()) for one in reached)
+
+    return frozenset(pair for pair in wanted if not is_served(*pair))
 
 
 def has_listener(address: str, port: int) -> bool:

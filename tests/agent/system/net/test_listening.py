@@ -6,6 +6,7 @@ import pytest
 from agent.cli.local.nftables import users_listening
 from agent.system.net import listening
 from agent.system.net.listening import Listener, has_listener, listeners, without_listener
+from mesh.model.host_workloads import UNIT_ADDRESS
 from tests.support.host.needs import needs_ipv6, needs_sock_diag
 
 pytestmark = [needs_ipv6, needs_sock_diag]
@@ -35,6 +36,13 @@ def test_only_local_addresses_without_a_listener_are_reported(port: int) -> None
         silent = ("127.0.0.2", port)
         elsewhere = ("192.0.2.1", 80)
         assert without_listener([*received, silent, elsewhere]) == {silent}
+
+
+def test_the_address_of_units_reaches_a_listener_on_loopback(port: int, monkeypatch: pytest.MonkeyPatch) -> None:
+    monkeypatch.setattr(listening, "is_local", lambda _: True)  # only a host with units has the route
+    assert without_listener([(UNIT_ADDRESS, port)]) == {(UNIT_ADDRESS, port)}
+    with socket.create_server(("127.0.0.1", port)):
+        assert without_listener([(UNIT_ADDRESS, port)]) == frozenset()
 
 
 def test_no_address_is_reported_when_the_kernel_lists_no_sockets(monkeypatch: pytest.MonkeyPatch) -> None:
