@@ -37,10 +37,9 @@ from agent.dataplane.telemetry.filtered_logs import combined_log
 from agent.dataplane.telemetry.istio_counts import IstioCounts
 from agent.dataplane.telemetry.metrics import Example, ListenerMetrics, Sample
 from agent.dataplane.telemetry.pairs import PairLog
-from agent.dataplane.telemetry.reports import TrafficCounters
 from agent.dataplane.telemetry.taps import Taps
 from agent.dataplane.telemetry.tracing import Tracer
-from agent.dataplane.telemetry.traffic_metrics import count_egress, targets_in_use
+from agent.dataplane.telemetry.traffic_metrics import TrafficCounters, count_egress, targets_in_use
 from agent.dataplane.tls.identities import Identities
 from agent.dataplane.tls.tickets import TicketSecret
 from agent.dataplane.upstream.dialed import Dialed

@@ -3,6 +3,7 @@
 import math
 from collections.abc import Sequence
 from itertools import zip_longest
+from typing import Literal, get_args
 
 import msgspec
 
@@ -11,6 +12,10 @@ BOUNDS_MS = (
     0.5, 1.0, 5.0, 10.0, 25.0, 50.0, 100.0, 250.0, 500.0, 1000.0, 2500.0, 5000.0, 10000.0, 30000.0, 60000.0, 300000.0,
     600000.0, 1800000.0, 3600000.0,
 )  # fmt: skip
+# The reasons why a service's sidecar resets a TCP connection. Agents exchange their positions, so a new one goes last.
+CutReason = Literal["idle", "age", "denied", "untrusted", "revoked", "listener", "outdated"]
+CUT_REASONS: tuple[CutReason, ...] = get_args(CutReason)
+ROUTINE_CUTS = frozenset(("idle", "age"))  # a pool expects these
 FEW_FOR_MEDIAN = 20
 FEW_FOR_P99 = 100
 _Z = 1.96  # the z-score of a 95 % confidence interval
@@ -35,7 +40,8 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     `retries` are in addition to `requests`, and `retries_denied` are those that a retry budget prevented. `limited`
     are the attempts that an instance rejected at its limit of concurrent requests.
 
-    `cuts` are the TCP connections that the destination's sidecar has reset, for each of `cuts.CUT_REASONS`.
+    `cuts` are the TCP connections that the destination's sidecar has reset, for each of `CUT_REASONS`. The caller's
+    sidecar cannot tell those from resets by the application, so the merged report takes them out of `failed`.
     """
 
     requests: int = 0
@@ -104,6 +110,10 @@ class Counts(msgspec.Struct, frozen=True, array_like=True):
     def failed_at_either_end(self) -> int:
         """The failures including `unreached`. Callers see some of those as resets, so the two are not added."""
         return max(self.failed, self.unreached)
+
+    @property
+    def cuts_by_reason(self) -> dict[str, int]:
+        return {reason: count for reason, count in zip(CUT_REASONS, self.cuts, strict=False) if count}
 
     @property
     def is_empty(self) -> bool:

@@ -27,8 +27,7 @@ import msgspec
 from mesh.names import fold
 from mesh.traffic_metrics import trends
 from mesh.traffic_metrics.catalog import Catalog
-from mesh.traffic_metrics.counts import NOTHING, Counts
-from mesh.traffic_metrics.cuts import abrupt_cuts, cuts_of
+from mesh.traffic_metrics.counts import NOTHING, ROUTINE_CUTS, Counts
 from mesh.traffic_metrics.hosts import State, Witness, shared_place
 from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.report import EdgeMetrics
@@ -520,7 +519,7 @@ def _explain(service: _Service) -> None:
             or times_out
             or (new and edge in lost)
             or (edge.is_tcp and (edge.can_block_caller or edge.is_stalled or 2 * part >= edge.calls))
-            or (new and abrupt_cuts(cuts_of(edge.counts)))
+            or (new and edge.counts.cuts_by_reason.keys() - ROUTINE_CUTS)
         ):
             parts[edge] = failed
     if 2 * sum(parts.values()) < failed:

@@ -18,8 +18,7 @@ from agent.dataplane.io.listener import count_open, is_full
 from agent.dataplane.io.memory_socket import Socket
 from agent.dataplane.io.reactor import Reactor
 from agent.dataplane.telemetry.metrics import CutCounts
-from agent.dataplane.telemetry.stalled_relays import StalledRelays
-from agent.dataplane.telemetry.unanswered import UnansweredConnections
+from agent.dataplane.telemetry.unanswered import StalledRelays, UnansweredConnections
 from agent.dataplane.tls.identity import SidecarIdentity
 from agent.dataplane.tls.sniffer import Outcome, Sniffer, any_client_hello
 from mesh.authz import Verdict
@@ -32,7 +31,7 @@ from mesh.proxy.success import connection_outcome
 from mesh.proxyconfig.listener import ListenerConfig
 from mesh.proxyconfig.open_calls import rejects_relays
 from mesh.traffic.policy import PoolPolicy
-from mesh.traffic_metrics.cuts import CutReason
+from mesh.traffic_metrics.counts import CutReason
 
 _CUTS: Final[dict[str, CutReason]] = {
     IDLE_TIMEOUT: "idle",

@@ -12,8 +12,7 @@ from typing import Final
 from mesh.proxy.handshake_failures import REJECTED_PEERS_MAX
 from mesh.proxy.success import Outcome, is_error, request_outcome
 from mesh.proxy.target_report import TargetDetails
-from mesh.traffic_metrics.counts import BOUNDS_MS, NONE_STALLED, Counts, Stalled, trimmed
-from mesh.traffic_metrics.cuts import CUT_REASONS, CutReason
+from mesh.traffic_metrics.counts import BOUNDS_MS, CUT_REASONS, NONE_STALLED, Counts, CutReason, Stalled, trimmed
 from mesh.traffic_metrics.instances import CAUSES_MAX, RETRIED, SLOW_HANDSHAKE, UNREACHABLE
 
 LATENCY_BOUNDS_MS: Final[tuple[float, ...]] = BOUNDS_MS  # compiled code reads its own constants faster

@@ -1,29 +1,41 @@
-"""The counting of a listener's stalled TCP connections: the client has sent data, and the server not a single byte.
-
-Silence is a failure only where the other connections to the same service and port, on any version, get responses. Open
-connections are visited only for a report. A stalled connection counts as failed once, when it is found.
-"""
+"""The counting of a listener's stalled TCP connections. Open connections are visited only for a report."""
 
 from collections.abc import Iterable
 from typing import Final
 
 from agent.dataplane.downstream.tcp import TcpAccepted
-from mesh.proxy.stalls import ABANDON_S, OPERATIONS_MAX, SUCCESSES_MIN, Operation, Waiting, find_stalled
+from agent.dataplane.io.peer_monitor import undelivered_s
+from mesh.proxy.relay import Relay
+from mesh.proxy.stalls import (
+    ABANDON_S,
+    OPERATIONS_MAX,
+    STALL_S,
+    SUCCESSES_MIN,
+    LastReplies,
+    Operation,
+    Waiting,
+    find_stalled,
+)
 from mesh.traffic.ports import without_port
-from mesh.traffic_metrics.instances import STALLED
+from mesh.traffic_metrics.instances import STALLED, UNACKNOWLEDGED, UNREAD
 
+_UNREAD_S_MIN: Final = 20.0  # before an instance counts as failing; a shorter pause may be ordinary backpressure
 _SUCCESSES_MAX: Final = 100  # so that a service that stops responding by design is soon known as one-way
 _ONE_WAY_WEIGHT: Final = 4  # the responses that one connection without any outweighs
 
 
-def service_key(accepted: TcpAccepted) -> str:
+def _key(accepted: TcpAccepted) -> str:
     """Return the service and the port of a connection, which are the same for all versions."""
     name = accepted.target.name
     return accepted.target.config.service + name.removeprefix(without_port(name))
 
 
 class UnansweredConnections:
-    """The time that each service of one listener takes for its first bytes, as an operation of `mesh.proxy.stalls`."""
+    """The time that each service of one listener takes for its first bytes, as an operation of `mesh.proxy.stalls`.
+
+    A new connection has stalled if the client has sent data, and the server not a single byte. That is a failure only
+    where the other connections to the same service and port get responses. It counts once, when it is found.
+    """
 
     def __init__(self) -> None:
         self._operations: dict[str, Operation] = {}
@@ -33,7 +45,7 @@ class UnansweredConnections:
         endpoint = accepted.endpoint
         if endpoint is None or accepted.has_given_up or accepted.target.dynamic is not None:
             return
-        key = service_key(accepted)
+        key = _key(accepted)
         operation = self._operations.get(key)
         if operation is None:
             if len(self._operations) >= OPERATIONS_MAX:
@@ -63,7 +75,7 @@ class UnansweredConnections:
         waiting = self._waiting(accepted, now)
         if waiting is not None and waiting.quiet_s >= ABANDON_S:
             _count(accepted)
-        elif (operation := self._operations.get(service_key(accepted))) is not None:
+        elif (operation := self._operations.get(_key(accepted))) is not None:
             operation.successes = max(0, operation.successes - _ONE_WAY_WEIGHT)
 
     def _waiting(self, accepted: TcpAccepted, now: float) -> Waiting | None:
@@ -71,7 +83,7 @@ class UnansweredConnections:
         endpoint = accepted.endpoint
         if endpoint is None or not accepted.awaits_response:
             return None
-        operation = self._operations.get(service_key(accepted))
+        operation = self._operations.get(_key(accepted))
         if operation is None or operation.successes < SUCCESSES_MIN:
             return None
         quiet_s = now - accepted.progressed_at
@@ -89,3 +101,86 @@ def _count(accepted: TcpAccepted) -> None:
     counted = metrics.endpoint(endpoint.place)
     counted.relays -= 1
     counted.failed(STALLED)
+
+
+class _Seen:
+    """A relay at the last scan. `delivered` is its `bytes_in` when the kernel last had none of them queued."""
+
+    def __init__(self) -> None:
+        self.bytes_in = self.bytes_out = self.reply_bytes = 0
+        self.delivered = 0
+
+
+class StalledRelays:
+    """The established connections of one outbound listener, which may last for hours.
+
+    One is stalled while the client's bytes cannot be delivered. That is a state and no failure, because the server may
+    resume. The time after a server's notice (`LastReplies`) counts like any other wait for a response.
+    """
+
+    def __init__(self) -> None:
+        self._seen: dict[int, _Seen] = {}  # by the `id` of the relay
+        self._replies: dict[str, LastReplies] = {}  # by service and port
+        self._scanned_at = 0.0
+
+    def scan(self, connections: Iterable[TcpAccepted], now: float) -> dict[TcpAccepted, float]:
+        """Return the stalled connections with the start of each stall, and note them for their endpoints."""
+        former, self._seen = self._seen, {}
+        stalled: dict[TcpAccepted, float] = {}
+        by_service: dict[str, list[tuple[TcpAccepted, Relay, _Seen]]] = {}
+        for accepted in connections:
+            relay, endpoint = accepted.relay, accepted.endpoint
+            if relay is None or endpoint is None or not relay.bytes_in:
+                continue
+            seen = self._seen[id(relay)] = former.get(id(relay)) or _Seen()
+            by_service.setdefault(_key(accepted), []).append((accepted, relay, seen))
+            cause, seconds = _stall(accepted, relay, seen, now)
+            if seconds >= STALL_S and not accepted.has_stalled:
+                stalled[accepted] = now - seconds
+                if cause == UNACKNOWLEDGED or seconds >= _UNREAD_S_MIN:
+                    accepted.target.metrics.endpoint(endpoint.place).stalled[id(relay)] = cause
+        self._replies = {key: self._replies.get(key) or LastReplies() for key in by_service}
+        for key, relays in by_service.items():
+            self._count_notices(self._replies[key], relays, now)
+        self._scanned_at = now
+        return stalled
+
+    def _count_notices(self, replies: LastReplies, relays: list[tuple[TcpAccepted, Relay, _Seen]], now: float) -> None:
+        completed: list[int] = []
+        for _, relay, seen in relays:
+            if seen.reply_bytes and relay.bytes_in > seen.bytes_in and relay.bytes_out > seen.bytes_out:
+                completed.append(seen.reply_bytes)
+            seen.bytes_in, seen.bytes_out = relay.bytes_in, relay.bytes_out
+            seen.reply_bytes = 0 if relay.awaits_far else relay.last_out_bytes
+        if completed:
+            replies.learn(completed)
+        for accepted, _, seen in relays:
+            if seen.reply_bytes:
+                replies.rests_on(seen.reply_bytes, accepted.progressed_at)
+        for accepted, _, seen in relays:
+            if (
+                seen.reply_bytes
+                and now - accepted.progressed_at >= STALL_S
+                and replies.is_notice(seen.reply_bytes, now)
+            ):
+                accepted.waited_s += now - max(self._scanned_at, accepted.progressed_at)
+
+
+def _stall(accepted: TcpAccepted, relay: Relay, seen: _Seen, now: float) -> tuple[str, float]:
+    """Return why and for how long the client's bytes have not been delivered. An idle relay costs no system call."""
+    far = accepted.upstream
+    if far is None:
+        return "", 0.0
+    is_silent = far.monitor is not None and far.monitor.is_silent()
+    unacknowledged_s = unread_s = 0.0
+    if far.memory is None and (is_silent or seen.delivered != relay.bytes_in):
+        waits = undelivered_s(far.sock, is_silent=is_silent)
+        if waits is None:
+            seen.delivered = relay.bytes_in
+        else:
+            unacknowledged_s, unread_s = waits
+    if unacknowledged_s:
+        return UNACKNOWLEDGED, unacknowledged_s
+    if accepted.write_blocked:
+        return "", 0.0  # the server may only be waiting for the client to read
+    return UNREAD, max(unread_s, now - accepted.progressed_at if far.write_blocked else 0.0)

@@ -6,7 +6,6 @@ import trio
 from mesh.proxy.sidecar_config import WorkerConfig
 from mesh.proxyconfig.open_calls import DEPARTED_TIMEOUT_S
 from mesh.traffic_metrics.counts import NOTHING
-from mesh.traffic_metrics.cuts import cuts_of
 from mesh.traffic_metrics.report import EdgeMetrics, without_denied_failures
 
 ACK, BLOCKED = b"\1ack", b"\1blocked: low on memory"
@@ -106,4 +105,4 @@ async def test_a_connection_that_the_services_sidecar_resets_has_a_reason_and_is
     world.tables.apply(WorkerConfig(2, world.tables.config.sidecars[:1]))
     await trio.sleep(DEPARTED_TIMEOUT_S)
     edge, _ = await poll(world)
-    assert (edge.counts.requests, edge.counts.failed, cuts_of(edge.counts)) == (3, 0, {"listener": 3})
+    assert (edge.counts.requests, edge.counts.failed, edge.counts.cuts_by_reason) == (3, 0, {"listener": 3})

@@ -4,8 +4,7 @@ import pytest
 from msgspec.structs import replace
 
 from mesh.traffic_metrics.catalog import Catalog
-from mesh.traffic_metrics.counts import Counts, Stalled
-from mesh.traffic_metrics.cuts import CUT_REASONS
+from mesh.traffic_metrics.counts import CUT_REASONS, Counts, Stalled
 from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, without_denied_failures
 from mesh.traffic_metrics.suspects import rank

@@ -48,7 +48,6 @@ from mesh.model.summary import CatalogSummary
 from mesh.names import fold
 from mesh.traffic_metrics.catalog import Catalog, catalog_of
 from mesh.traffic_metrics.counts import Counts, percentile
-from mesh.traffic_metrics.cuts import cuts_of
 from mesh.traffic_metrics.memory import WINDOW_S_MAX
 from mesh.traffic_metrics.report import (
     EdgeMetrics,
@@ -562,7 +561,7 @@ def golden_metrics(edge: EdgeMetrics) -> Golden:
     if edge.stalled.ages:
         row["Stalled"], row["StalledS"] = sum(edge.stalled.ages), round(edge.stalled.oldest_s)
     if counts.cuts:
-        row["Closed"] = cuts_of(counts)
+        row["Closed"] = counts.cuts_by_reason
     if counts.failed and edge.trend.calls_since_failure is not None:
         row["CallsSinceFailure"] = edge.trend.calls_since_failure
     return row
