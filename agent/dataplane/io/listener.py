@@ -153,6 +153,9 @@ class Listener(Handler):
             except ConnectionError:
                 continue  # the client disconnected before the accept
             except OSError as error:
+                if error.errno == errno.EINVAL:  # a successor with a later configuration has shut the socket down
+                    self._pause(EXHAUSTED_PAUSE_S)
+                    return False
                 if error.errno not in _EXHAUSTED:
                     raise
                 self._shed_connection(acceptor, error)

@@ -1,6 +1,7 @@
 """A worker keeps nothing of the sidecars, targets, endpoints and gateway hosts that have left its configuration."""
 
 import gc
+import socket
 from collections import Counter
 
 import pytest
@@ -185,3 +186,11 @@ async def test_a_departed_host_of_a_gateway_is_freed(gateway_of, autojump_clock,
 
     after = await assert_nothing_accumulates(world, come_and_go)
     assert after["GatewayTls"] == before["GatewayTls"]
+
+
+async def test_a_socket_that_a_successor_has_shut_down_is_no_fault(world_of, autojump_clock, caplog):
+    world = world_of()
+    for _, sock in world.tables.listening():
+        sock.shutdown(socket.SHUT_RDWR)
+    await trio.sleep(1)
+    assert [record.message for record in caplog.records if record.levelname == "ERROR"] == []
