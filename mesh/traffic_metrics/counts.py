@@ -1,7 +1,7 @@
 """Request counts by outcome and latency, for one caller and one service."""
 
 import math
-from collections.abc import Sequence
+from collections.abc import Mapping, Sequence
 from itertools import zip_longest
 from typing import Literal, get_args
 
@@ -16,6 +16,7 @@ BOUNDS_MS = (
 CutReason = Literal["idle", "age", "denied", "untrusted", "revoked", "listener", "outdated"]
 CUT_REASONS: tuple[CutReason, ...] = get_args(CutReason)
 ROUTINE_CUTS = frozenset(("idle", "age"))  # a pool expects these
+_FAILURES_PER_CUT = 10  # a client fails a few requests before it has replaced a connection
 FEW_FOR_MEDIAN = 20
 FEW_FOR_P99 = 100
 _Z = 1.96  # the z-score of a 95 % confidence interval
@@ -153,6 +154,11 @@ class Percentile(msgspec.Struct, frozen=True):
 
     milliseconds: float
     is_bound: bool
+
+
+def cuts_explain(cuts: Mapping[str, int], failed: float) -> bool:
+    """Return whether the connections that a caller has lost, by reason, are enough for its `failed` requests."""
+    return _FAILURES_PER_CUT * sum([count for reason, count in cuts.items() if reason not in ROUTINE_CUTS]) >= failed
 
 
 def added(one: Sequence[int], other: Sequence[int]) -> tuple[int, ...]:

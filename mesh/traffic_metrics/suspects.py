@@ -27,7 +27,7 @@ import msgspec
 from mesh.names import fold
 from mesh.traffic_metrics import trends
 from mesh.traffic_metrics.catalog import Catalog
-from mesh.traffic_metrics.counts import NOTHING, ROUTINE_CUTS, Counts
+from mesh.traffic_metrics.counts import NOTHING, Counts, cuts_explain
 from mesh.traffic_metrics.hosts import State, Witness, shared_place
 from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.report import EdgeMetrics
@@ -255,6 +255,8 @@ class _Graph:
                 service.reasons = list(dict.fromkeys((*service.reasons, *service.broken_upstreams)))
             for edge in service.reasons:
                 self._victims[edge].append(service)
+        for service in filter(self._has_broken_upstream, self._services.values()):
+            service.own_failed = 0.0
 
     def _is_slow_by_itself(self, edge: Symptoms) -> bool:
         """Return whether an edge has a lasting delay that is not due to its destination's calls or routes."""
@@ -519,7 +521,7 @@ def _explain(service: _Service) -> None:
             or times_out
             or (new and edge in lost)
             or (edge.is_tcp and (edge.can_block_caller or edge.is_stalled or 2 * part >= edge.calls))
-            or (new and edge.counts.cuts_by_reason.keys() - ROUTINE_CUTS)
+            or (new and cuts_explain(edge.counts.cuts_by_reason, failed))
         ):
             parts[edge] = failed
     if 2 * sum(parts.values()) < failed:

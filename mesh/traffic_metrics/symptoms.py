@@ -62,8 +62,8 @@ class Symptoms:
     @property
     def can_fail_check(self) -> bool:
         """True if its calls have lately hung or mostly failed, so that a caller's health check may fail with them."""
-        is_broken = self.is_stalled or self.can_block_caller or (self.failed > 0 and 2 * self.failed >= self.calls)
-        return is_broken and self.lasts()
+        mostly_fails = self.failed > 0 and 2 * self.counts.failed >= self.calls
+        return (self.is_stalled or self.can_block_caller or mostly_fails) and self.lasts()
 
     @property
     def surplus_failed(self) -> float:

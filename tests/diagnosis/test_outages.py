@@ -442,7 +442,9 @@ def test_a_version_has_crashed_and_the_other_has_no_weight(lab, host, has_left):
     old = register("api", 8081, version="v1")
     register("api", 8082, version="v2")
     register("shop", 8083, "api").upstream = host.address, 9083
-    lab.traffic(host, "shop")()
+    succeeds = lab.traffic(host, "shop")
+    for _ in range(15):  # otherwise the failures of the first minute would be the normal
+        succeeds()
     old.status = 503
     if has_left:
         host.put("/v1/agent/service/deregister/apiv1", None)

@@ -181,7 +181,7 @@ def stalled(connections=1):
 @pytest.mark.parametrize("has_callers", [True, False])
 @pytest.mark.parametrize(
     ("upstream", "kind"),
-    [(stalled(), "failing"), (tcp(100), "silent"), (edge("web>db", failed=100), "failing")],
+    [(stalled(), "failing"), (tcp(100), "silent"), (edge("web>db", normally_failed=70, failed=100), "failing")],
     ids=["stalled", "silent", "failing"],
 )
 def test_a_broken_upstream_outranks_a_caller_that_fails_its_check(upstream, kind, has_callers):
@@ -213,11 +213,13 @@ def test_a_peer_that_stops_acknowledging_names_its_host(cause, nodes):
     )
 
 
-@pytest.mark.parametrize(("reason", "expected"), [("untrusted", []), ("idle", ["web"])])
-def test_connections_that_mesh_has_cut_accuse_neither_end(reason, expected):
+@pytest.mark.parametrize(
+    ("reason", "failed", "expected"), [("untrusted", 15, []), ("untrusted", 90, ["web"]), ("idle", 15, ["web"])]
+)
+def test_connections_that_mesh_has_cut_accuse_neither_end(reason, failed, expected):
     cuts = tuple(4 * (one == reason) for one in CUT_REASONS)
     pool = without_denied_failures(EdgeMetrics("web", "db", "tcp", 0.0, Counts(requests=4, failed=4, cuts=cuts)))
-    assert [one.service for one in rank([edge(">web", failed=15), pool]).suspects] == expected
+    assert [one.service for one in rank([edge(">web", failed=failed), pool]).suspects] == expected
 
 
 @pytest.mark.parametrize(
