@@ -9,14 +9,17 @@ from collections.abc import Collection
 from contextlib import ExitStack
 from itertools import combinations, pairwise
 
+import msgspec
 import pytest
 import trio
 
+from agent.interfaces.analysis.traffic_metrics import state_of_calls
+from agent.interfaces.api.observability.health import health_of
 from mesh.traffic_metrics.counts import Counts
 from mesh.traffic_metrics.report import EdgeMetrics
 from mesh.traffic_metrics.suspects import rank
 from tests.sim import incidents
-from tests.support.agents.incident_api import traffic_body
+from tests.support.agents.incident_api import NODES, traffic_body
 from tests.support.agents.processes import wait_until
 from tests.support.gateways.gateway_agent import gateway_mesh
 from tests.support.host.browsers import Visit, needs_browser
@@ -54,6 +57,7 @@ _BOXES = "all => all.map((one) => ({ ...one.getBoundingClientRect().toJSON(), te
 
 def metrics(requests: int, failed: int = 0, denied: int = 0) -> dict[str, object]:
     return {
+        "State": state_of_calls(requests, failed),
         "Protocol": "http", "Rate": requests / 60, "Requests": requests, "Failed": failed, "Denied": denied,
         "FailedAtLeast": failed / requests, "P50Ms": 3.0, "P99Ms": 40.0, "LastAt": AT,
         "Open": 0, "SentRate": 0, "ReceivedRate": 0,
@@ -91,11 +95,23 @@ def serve_calls(visit: Visit, pairs: Collection[tuple[str, str]]) -> None:
         totals[name] = [sum(both) for both in zip(counts, totals.get(name, (0, 0, 0)), strict=True)]
     services = [{"Name": name, **metrics(*counts)} for name, counts in totals.items()]
     names = dict.fromkeys(name for pair in pairs for name in pair)
-    health = {"Instances": 2, "Passing": 2, "Warning": 0, "Critical": 0, "Tags": [], "Why": "", "Versions": []}
     rows = [EdgeMetrics(e["Source"], e["Destination"], "http", 0, Counts(e["Requests"], e["Failed"])) for e in edges]
-    traffic = {"At": AT, "Missing": [], "Edges": edges, "Services": services, "ExplainedBy": rank(rows).explained}
-    serve(visit, "traffic", traffic)
-    serve(visit, "overview", {"Nodes": 9, "Services": [{"Name": name, **health} for name in names]})
+    traffic = {"At": AT, "Edges": edges, "Services": services, "ExplainedBy": rank(rows).explained}
+    serve_traffic(visit, traffic, names)
+
+
+def serve_traffic(visit: Visit, traffic: dict, names: Collection[str] | None = None) -> None:
+    """Give the page the agent's judgement of this traffic, with these healthy services or else the agent's own."""
+    empty = {key: [] for key in ("Missing", "Suspects", "Stopped", "DeniedRequests")}
+    body = json.dumps({"WindowS": 60, **empty, **traffic}).encode()
+    health = {"State": "healthy", "Instances": 2, "Passing": 2, "Critical": 0, "Tags": [], "Why": "", "Versions": []}
+
+    def respond(route):
+        services = [{"Name": name, **health} for name in names or ()]
+        overview = {"Nodes": 9, "Services": services} if names else route.fetch().json()["Overview"]
+        route.fulfill(json=json.loads(msgspec.json.encode(health_of(json.dumps(overview).encode(), body, NODES))))
+
+    visit.page.route("**/v1/mesh/health*", respond)
 
 
 def serve(visit: Visit, endpoint: str, body: object) -> None:
@@ -160,7 +176,7 @@ def test_a_slow_version_is_shown_with_the_path_and_its_latencies(browser, agent)
     culprit = incidents.inject(app, "slow version").name
     app.run(60)
     with browser.visit(agent.url) as visit:
-        serve(visit, "traffic", json.loads(trio.run(traffic_body, app)))
+        serve_traffic(visit, json.loads(trio.run(traffic_body, app)))
         visit.open("topology")
         visit.page.get_by_title(f"{culprit}: root cause").wait_for()
         text = visit.page.get_by_label("Health summary").inner_text()
@@ -182,9 +198,8 @@ def test_the_summary_names_a_cut_link_and_stopped_traffic(browser, agent, rate, 
     app.rate, app.network = rate, lambda *hosts: (2.0, True) if set(hosts) == {0, 1} else (0.0, False)
     app.run(60)
     with browser.visit(agent.url) as visit:
-        serve(visit, "traffic", traffic := json.loads(trio.run(traffic_body, app)))
-        health = {"Instances": 1, "Passing": 1, "Warning": 0, "Critical": 0, "Tags": [], "Why": "", "Versions": []}
-        serve(visit, "overview", {"Nodes": 3, "Services": [{"Name": row.name, **health} for row in app.services]})
+        traffic = json.loads(trio.run(traffic_body, app))
+        serve_traffic(visit, traffic, [row.name for row in app.services])
         visit.open("topology")
         summary = visit.page.get_by_label("Health summary")
         summary.get_by_text(expected).wait_for()
@@ -205,7 +220,7 @@ def test_an_upstream_outside_the_catalog_is_unregistered_only_if_it_never_respon
     edges = [{"Source": "web", "Destination": name, **one} for name, one in calls.items()]
     services = [{"Name": name, **one} for name, one in calls.items()]
     with browser.visit(agent.url) as visit:
-        serve(visit, "traffic", {"At": AT, "Missing": [], "Edges": edges, "Services": services})
+        serve_traffic(visit, {"At": AT, "Edges": edges, "Services": services})
         visit.open("topology")
         visit.wait_text("apu is not registered")
         assert visit.page.locator("mesh-graph .node", has_text="not registered").locator("bdi").all_inner_texts() == [
@@ -235,6 +250,39 @@ def test_a_bar_stands_at_its_time_on_the_axis_also_after_traffic_has_stopped(bro
         assert ticks == ["11:15", "11:30", "11:45", "12:00"]
         (bar,), tick = boxes(visit, f"{chart} path.calm"), boxes(visit, f"{chart} time")[1]
         assert bar["left"] == pytest.approx((tick["left"] + tick["right"]) / 2, abs=2)
+
+
+def test_minutes_without_data_are_drawn_as_a_gap(browser, agent):
+    lost = dict.fromkeys(("Requests", "Failed", "Denied", "P99Ms", "BytesSent", "BytesReceived"))
+    counted = {"Requests": 100, "Failed": 0, "Denied": 0, "P99Ms": 5.0, "BytesSent": 0, "BytesReceived": 0}
+    rows = [*[lost] * 14, counted | {"IsPartial": True}, *[counted] * 15]
+    minutes = [{"At": f"2030-05-01T11:{30 + place}:00Z", **row} for place, row in enumerate(rows)]
+    with browser.visit(agent.url) as visit:
+        serve_calls(visit, [("web", "mail")])
+        serve(visit, "history", {"Minutes": minutes, "Changes": []})
+        visit.open("services/mail")
+        visit.wait_text("Data is missing or incomplete for 15 minutes")
+        visit.wait_text("none in the recorded minutes")
+        chart = ".hour dd:first-of-type"
+        (gap,), ticks = boxes(visit, f"{chart} path.gap"), boxes(visit, f"{chart} time")
+        centres = [(tick["left"] + tick["right"]) / 2 for tick in ticks[1:3]]  # 11:30 and 11:45
+        assert [gap["left"], gap["right"]] == pytest.approx(centres, abs=2)
+        visit.check_access()
+
+
+def test_services_that_appear_while_the_graph_is_open_get_their_arrows_and_labels(browser, agent):
+    calls = [("mobile", "web"), ("web", "search"), ("web", "feed"), ("search", "geo"), ("support", "mail")]
+    with browser.visit(agent.url) as visit:
+        serve_calls(visit, calls)
+        visit.open("topology")
+        visit.page.locator("mesh-graph .node").first.wait_for()
+        calls += [("storefront", "payments"), ("storefront", "audit")]
+        serve_calls(visit, calls)
+        visit.page.locator("mesh-graph .label", has_text="62 %").wait_for()
+        nodes = "all => all.map((one) => [one.dataset.name, one.getBoundingClientRect().toJSON()])"
+        places = dict(visit.page.locator("mesh-graph .node").evaluate_all(nodes))
+        assert all(places[a]["right"] < places[b]["left"] or places[a]["bottom"] < places[b]["top"] for a, b in calls)
+        visit.check_access()
 
 
 def test_a_graph_of_200_services_shows_the_failures_and_the_busiest_until_all_are_requested(browser, agent):
@@ -291,6 +339,7 @@ def test_a_failure_begins_after_the_last_successful_minute(browser, agent, faile
         {"At": f"2030-05-01T12:0{3 + place}:00Z", "Requests": 0 if count is None else 100, "Failed": count or 0}
         for place, count in enumerate(failed)
     ]
+    minutes = [minute | {"State": state_of_calls(minute["Requests"], minute["Failed"])} for minute in minutes]
     with browser.visit(agent.url) as visit:
         serve_shop(visit)
         serve(visit, "history", {"Minutes": minutes, "Changes": []})
@@ -336,7 +385,7 @@ def test_rows_and_boxes_have_the_same_order_whatever_the_load(browser, agent):
             calls = {name: metrics(rng.randrange(99, 900), 50 * (name in ("mail", "tax"))) for _, name in pairs}
             edges = [{"Source": source, "Destination": name, **calls[name]} for source, name in pairs]
             services = [{"Name": name, **counts} for name, counts in calls.items()]
-            serve(visit, "traffic", {"At": AT, "Missing": [], "Edges": edges, "Services": services})
+            serve_traffic(visit, {"At": AT, "Edges": edges, "Services": services})
             visit.open("topology")
             assert visit.cells("Calls", "Destination") == ["mail", "tax", "redis", "blobs", "cart", "geo"]
             places = "all => all.map((box) => [box.dataset.name, box.style.left, box.style.top])"
@@ -354,7 +403,7 @@ def test_a_fault_has_one_error_rate_on_the_page_of_its_service(browser, agent):
     traffic = json.loads(trio.run(traffic_body, app))
     minute = {"At": traffic["At"], "Requests": 100, "Failed": 1, "Denied": 0, "P99Ms": 5.0}
     with browser.visit(agent.url) as visit:
-        serve(visit, "traffic", traffic)
+        serve_traffic(visit, traffic)
         serve(visit, "history", {"Minutes": [minute], "Changes": []})
         visit.open(f"services/{culprit}")
         banner = visit.page.locator(".verdict").inner_text()
@@ -367,7 +416,7 @@ def test_a_fault_has_one_error_rate_on_the_page_of_its_service(browser, agent):
 def test_the_external_hosts_of_a_removed_service_are_not_shown(browser, agent):
     rows = [{"Service": s, "Host": "a.example", "Protocol": "tls", "Outcome": "listed", "LastAt": AT} for s in "Ab"]
     with browser.visit(agent.url) as visit:
-        serve(visit, "traffic", {"At": AT, "Missing": [], "Edges": [], "Services": [], "Removed": ["a"]})
+        serve_traffic(visit, {"At": AT, "Edges": [], "Services": [], "Removed": ["a"]})
         serve(visit, "egress", {"Hosts": rows})
         visit.open("topology")
         assert visit.cells("Calls", "Source") == ["b"]

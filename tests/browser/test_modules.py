@@ -1,7 +1,7 @@
 """The page's own functions, in the browser that runs them."""
 
 import random
-from itertools import pairwise
+from itertools import combinations, pairwise
 
 import pytest
 
@@ -56,6 +56,18 @@ def test_services_keep_their_position_when_others_come_and_go(page):
     assert after["new"]["column"] > after["s7"]["column"]
 
 
+@pytest.mark.parametrize("seed", range(5))
+def test_every_call_leads_to_a_later_column_in_whatever_order_services_appear(page, seed):
+    rng = random.Random(seed)
+    names = rng.sample([f"s{number}" for number in range(12)], 12)
+    calls = rng.sample(list(combinations(names, 2)), 20)
+    places = {}
+    for count in range(1, len(calls) + 1):
+        shown = sorted({name for call in calls[:count] for name in call})
+        places = _layout(page, shown, calls[:count], places.items())
+        assert [call for call in calls[:count] if places[call[0]]["column"] >= places[call[1]]["column"]] == []
+
+
 @pytest.mark.parametrize(
     ("name", "arguments", "shown"),
     [
@@ -81,31 +93,3 @@ def test_a_percentile_is_shown_as_its_bucket(page):
     for low, high in pairwise((0, *BOUNDS_MS)):
         expected = f"{low:g}–{high:g} ms" if high < 1000 else f"{low / 1000:g}–{high / 1000:g} s"
         assert {page.call("core/format.js", "bucket", ms) for ms in (low + 0.01, high)} == {expected}
-
-
-def _service(name, critical=0):
-    return {
-        "Name": name,
-        "Instances": 3,
-        "Passing": 3 - critical,
-        "Warning": 0,
-        "Critical": critical,
-        "Why": "" if not critical else "x",
-    }
-
-
-def _golden(requests, failed):
-    return {"Requests": requests, "Failed": failed, "FailedAtLeast": failed / requests, "Denied": 0}
-
-
-def test_a_failure_is_shown_at_its_root_cause(page):
-    calls = [("web", "api", 10), ("api", "db", 30), ("api", "mail", 0)]
-    edges = [{"Source": source, "Destination": target, **_golden(100, failed)} for source, target, failed in calls]
-    answered = [{"Name": target, **_golden(100, failed)} for _, target, failed in calls]
-    services = [_service("web"), _service("api"), _service("db"), _service("mail", critical=1)]
-    traffic = {"Edges": edges, "Services": answered, "ExplainedBy": {"api": ["db"]}}
-    found = page.call("core/judge.js", "troubles", services, traffic)
-    assert [(one["service"], one["tone"], one["begins"]) for one in found] == [
-        ("db", "failing", True), ("mail", "warning", True), ("api", "failing", False),
-    ]  # fmt: skip
-    assert (found[0]["affected"], found[2]["beyond"]) == (["api"], ["db"])

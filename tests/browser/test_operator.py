@@ -101,9 +101,9 @@ def test_servers_are_not_shown_as_healthy_after_quorum_is_lost(browser, tmp_path
             visit.open("servers")
             visit.wait_text("all servers are healthy")
             victim.kill()
-            visit.page.locator("main dl").get_by_text("quorum is lost").wait_for()
+            visit.page.locator("main .verdict").get_by_text("quorum is lost").wait_for()
             assert "healthy" not in visit.page.locator("main").inner_text()
-            assert visit.page.locator(".freshness").inner_text().startswith("last updated")
+            visit.wait_text(f"{victim.name} is down")
 
 
 def test_a_server_that_is_down_is_named(browser, tmp_path):
@@ -125,13 +125,14 @@ def test_nodes_show_the_version_of_mesh(browser, agent):
 
 def test_the_graph_distinguishes_idle_services_from_those_that_only_send(browser, agent):
     def add_idle_edge(route):
-        traffic = route.fetch().json()
+        health = route.fetch().json()
+        traffic = health["Traffic"]
         for edge in traffic["Edges"][:1]:
             traffic["Edges"].append(edge | {"Source": "cron", "Destination": "mail", "Requests": 0, "Rate": 0})
-        route.fulfill(json=traffic)
+        route.fulfill(json=health)
 
     with browser.visit(agent.url) as visit:
-        visit.page.route("**/v1/mesh/traffic", add_idle_edge)
+        visit.page.route("**/v1/mesh/health", add_idle_edge)
         visit.open("topology")
         for title in ("web: outbound only", "cron: idle", "mail: idle"):
             visit.page.get_by_title(title).wait_for()

@@ -7,7 +7,6 @@ from rich.cells import cell_len, set_cell_size
 from agent.cli.common.output import printable
 from agent.cli.observability.traffic_view import (
     SORTS,
-    Overview,
     Row,
     Shown,
     Table,
@@ -16,7 +15,8 @@ from agent.cli.observability.traffic_view import (
     services_table,
     sort_rows,
 )
-from agent.interfaces.analysis.traffic_metrics import Level, Traffic
+from agent.interfaces.analysis.health import Health
+from agent.interfaces.analysis.traffic_metrics import Level
 
 Style = Level | Literal["title", "selected"]
 
@@ -43,20 +43,21 @@ class LiveTable:
         self.typing = False  # keys go to the filter
         self.paused = False
         self.status = "loading …"
-        self._traffic = Traffic(60, (), (), ())
-        self._overview = Overview(())
+        self._health: Health | None = None
         self._chosen = ""
 
-    def take(self, traffic: Traffic, overview: Overview) -> None:
+    def take(self, health: Health) -> None:
         """Store newly fetched traffic metrics and service health, which the next redraw shows."""
-        self._traffic, self._overview = traffic, overview
+        self._health = health
 
     @property
     def table(self) -> Table:
         """The table that is selected for display (services, or caller-destination pairs), before the user's filter."""
+        if self._health is None or self._health.traffic is None:
+            return Table(("",), ())
         if self.shown == "edges":
-            return edges_table(self._traffic, self.service)
-        return services_table(self._traffic, self._overview)
+            return edges_table(self._health.traffic, self.service)
+        return services_table(self._health)
 
     def press(self, key: str) -> bool:
         """Handle a key press. Return False to quit."""

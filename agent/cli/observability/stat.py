@@ -14,9 +14,9 @@ from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.output import print_columns, print_json, printable
 from agent.cli.observability.traffic_view import (
     SORTS,
-    Overview,
     Row,
     Table,
+    cluster_notes,
     edges_table,
     fit_to_width,
     routes_table,
@@ -25,10 +25,12 @@ from agent.cli.observability.traffic_view import (
     styled,
 )
 from agent.common.http.api_basics import segment
+from agent.interfaces.analysis.health import Health
 from agent.interfaces.analysis.traffic_metrics import Routes, Traffic
 from mesh.model.destinations import is_local
 from mesh.names import fold
 
+HEALTH = "/v1/mesh/health"
 EXPLAINED_MAX = 3  # remote services; each explanation may wait for another datacenter
 NOT_EXPECTED = "unexpected response from the agent ({}); check that it runs the same version as this command"
 
@@ -58,26 +60,37 @@ def stat(*, service: str, sort: str, window: int, output_format: str, with_route
     The metrics come from all sidecars in the cluster. Agents sample them every ten seconds.
     """
     api = connect()
-    traffic = api.get("/v1/mesh/traffic", {"window": window})
-    overview = api.get("/v1/mesh/overview")
+    body = api.get(HEALTH, {"window": window})
+    try:
+        health, known = parse_health(body)
+    except CallFailed as error:
+        api.fail(str(error))
     routes = _read_routes(api, service, window) if with_routes and service else None
     if output_format == "json":
-        print_json({"Traffic": traffic, "Overview": overview, **({"Routes": routes} if routes else {})})
+        assert isinstance(body, dict)
+        print_json({**body, **({"Routes": routes} if routes else {})})
         return
-    try:
-        known = msgspec.convert(traffic, Traffic)
-        table = services_table(known, msgspec.convert(overview, Overview), _failing_hops(api, known))
-    except msgspec.ValidationError as error:
-        api.fail(NOT_EXPECTED.format(error))
+    table = services_table(health, _failing_hops(api, known))
     if service:
         neighbours = {fold(name) for edge in edges_table(known, service).rows for name in edge.names} | {fold(service)}
         table = Table(table.headings, tuple(row for row in table.rows if row.key in neighbours))
         if not table.rows:
             warn_unknown(api, (service,))
             api.fail(f"no metrics for service {service}; `mesh stat` shows all services")
-    show(api, known, table, sort)
+    show(api, known, table, sort, cluster_notes(health))
     if routes:
         _show_routes(service, msgspec.convert(routes, Routes), sort)
+
+
+def parse_health(body: Json) -> tuple[Health, Traffic]:
+    """Return the response of HEALTH, and its traffic. Raise CallFailed, with the cause, if a part is missing."""
+    try:
+        health = msgspec.convert(body, Health)
+    except msgspec.ValidationError as error:
+        raise CallFailed(NOT_EXPECTED.format(error)) from error
+    if health.traffic is None or health.overview is None:
+        raise CallFailed(printable("; ".join(cluster_notes(health))))
+    return health, health.traffic
 
 
 def _read_routes(api: Api, service: str, window: int) -> Json:
@@ -121,7 +134,8 @@ def edges(*, service: str, sort: str, window: int, output_format: str, **_: obje
     if service and not known.edges:
         warn_unknown(api, (service,))
         api.fail(f"no traffic to or from {service} in the last hour; check the service name")
-    show(api, known, edges_table(known), sort)
+    missing = [f"metrics are missing from agents that timed out: {', '.join(known.missing)}"] if known.missing else []
+    show(api, known, edges_table(known), sort, missing)
 
 
 def _failing_hops(api: Api, traffic: Traffic) -> dict[str, str]:
@@ -144,7 +158,7 @@ def _print_table(table: Table, rows: Sequence[Row]) -> list[str]:
     return lines
 
 
-def show(api: Api, traffic: Traffic, table: Table, sort: str) -> None:
+def show(api: Api, traffic: Traffic, table: Table, sort: str, notes: Sequence[str]) -> None:
     """Print the table, fitted to the terminal's width. In a pipe, print all columns."""
     rows = sort_rows(table.rows, sort)
     if not rows:
@@ -159,10 +173,5 @@ def show(api: Api, traffic: Traffic, table: Table, sort: str) -> None:
         click.echo(printable(f"{hosts.name}: {hosts.describe()}"), err=not lines)
     for suspect, evidence in traffic.describe_suspects():
         click.echo(printable(f"{suspect.service}: {evidence}"), err=not lines)
-    for note in filter(None, (traffic.unexplained, traffic.describe_stopped())):
+    for note in filter(None, (traffic.unexplained, traffic.describe_stopped(), *notes)):
         click.echo(printable(f"Note: {note}"), err=True)
-    if traffic.missing:
-        click.echo(
-            f"Note: metrics are missing from agents that timed out: {', '.join(map(printable, traffic.missing))}",
-            err=True,
-        )

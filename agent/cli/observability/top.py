@@ -8,19 +8,18 @@ import time
 from functools import partial
 
 import click
-import msgspec
 import trio
 
 from agent.cli.common.client import Api, CallFailed, connect
 from agent.cli.common.flags import FreeCommand, api_flags, format_flag
 from agent.cli.common.terminal import Terminal, is_interactive
 from agent.cli.observability.live_table import LiveTable
-from agent.cli.observability.stat import NOT_EXPECTED, SORT_FLAG, show
-from agent.cli.observability.traffic_view import Overview
+from agent.cli.observability.stat import HEALTH, SORT_FLAG, parse_health, show
+from agent.cli.observability.traffic_view import cluster_notes
+from agent.interfaces.analysis.health import Health
 from agent.interfaces.analysis.traffic_metrics import Traffic
 
 _REFRESH_S = 5.0  # agents sample their counters every ten seconds
-_PATHS = ("/v1/mesh/traffic", "/v1/mesh/overview")
 
 
 @click.command(cls=FreeCommand)
@@ -47,31 +46,26 @@ def top(*, service: str, by_edge: bool, sort: str, count_max: int, output_format
         trio.run(_Screen(api, live).run)
         return
     try:
-        traffic, overview = _read(api)
+        health, traffic = _read(api)
     except CallFailed as error:
         api.fail(str(error))
-    live.take(traffic, overview)
-    show(api, traffic, live.table, sort)
+    live.take(health)
+    show(api, traffic, live.table, sort, cluster_notes(health))
 
 
 def _print_lines(api: Api, count_max: int) -> None:
     count = 0
     while True:
-        traffic, overview = map(api.get, _PATHS)
-        click.echo(json.dumps({"Traffic": traffic, "Overview": overview}, separators=(",", ":")))
+        click.echo(json.dumps(api.get(HEALTH), separators=(",", ":")))
         count += 1
         if count == count_max:
             return
         time.sleep(_REFRESH_S)
 
 
-def _read(api: Api) -> tuple[Traffic, Overview]:
-    """Fetch the traffic metrics and the service overview. Raise CallFailed on failure."""
-    traffic, overview = (api.attempt("GET", path).content for path in _PATHS)
-    try:
-        return msgspec.json.decode(traffic, type=Traffic), msgspec.json.decode(overview, type=Overview)
-    except msgspec.MsgspecError as error:
-        raise CallFailed(NOT_EXPECTED.format(error)) from error
+def _read(api: Api) -> tuple[Health, Traffic]:
+    """Fetch the states and the traffic metrics. Raise CallFailed on failure."""
+    return parse_health(api.attempt("GET", HEALTH).json())
 
 
 class _Screen:
@@ -103,16 +97,16 @@ class _Screen:
         while True:
             try:
                 # A blocking request cannot be cancelled, so its thread is abandoned at exit.
-                traffic, overview = await trio.to_thread.run_sync(partial(_read, self._api), abandon_on_cancel=True)
+                health, traffic = await trio.to_thread.run_sync(partial(_read, self._api), abandon_on_cancel=True)
             except CallFailed as error:
                 lost_at = lost_at or time.strftime("%H:%M:%S")
                 self._live.status = f"no response since {lost_at}, retrying: {error}".replace("\n", " ")
             else:
                 lost_at = ""
                 if not self._live.paused:
-                    self._live.take(traffic, overview)
-                    missing = f"; no data from {', '.join(traffic.missing)}" if traffic.missing else ""
-                    self._live.status = f"last minute, as of {time.strftime('%H:%M:%S')}{missing}"
+                    self._live.take(health)
+                    as_of = f"last minute, as of {time.strftime('%H:%M:%S')}"
+                    self._live.status = "; ".join((as_of, *cluster_notes(health)))
                     if hosts := traffic.suspect_hosts:
                         self._live.status += f"; likely root cause: {hosts.name}"
                     elif traffic.stopped:

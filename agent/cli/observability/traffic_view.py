@@ -3,38 +3,21 @@
 import os
 from collections.abc import Callable, Mapping, Sequence
 from datetime import datetime
+from math import inf
 from typing import Final, Literal, NamedTuple
 
 import click
-import msgspec
 from rich.cells import cell_len, set_cell_size
 
 from agent.cli.common.output import printable
-from agent.interfaces.analysis.traffic_metrics import Level, Routes, Traffic, TrafficMetrics
-from mesh.errors import format_list
-from mesh.model.destinations import is_label_of, split_label
+from agent.interfaces.analysis.health import Health
+from agent.interfaces.analysis.traffic_metrics import Level, Routes, State, Traffic, TrafficMetrics
+from mesh.model.destinations import is_label_of
 from mesh.model.duration import format_duration
 from mesh.names import fold
 from mesh.traffic_metrics.counts import BOUNDS_MS
 
 Shown = Literal["services", "edges"]
-
-
-class State(msgspec.Struct, rename="pascal", frozen=True):
-    """A service's health in /v1/mesh/overview."""
-
-    name: str
-    instances: int
-    passing: int
-    critical: int
-    since: str | None
-    why: str
-
-
-class Overview(msgspec.Struct, rename="pascal", frozen=True):
-    """The response of /v1/mesh/overview."""
-
-    services: tuple[State, ...]
 
 
 class Row(NamedTuple):
@@ -48,7 +31,7 @@ class Row(NamedTuple):
     cells: tuple[str, ...]
     level: Level
     signals: TrafficMetrics
-    suspicion: int = 0  # highest for the first suspect
+    place: float = inf  # among the services with a problem, in the agent's order
 
 
 class Table(NamedTuple):
@@ -58,8 +41,8 @@ class Table(NamedTuple):
     rows: tuple[Row, ...]
 
 
-def _urgency(row: Row) -> tuple[int, int]:
-    return -row.suspicion, -("faint", "", "warning", "failing").index(row.level)
+def _urgency(row: Row) -> tuple[float, int]:
+    return row.place, -("faint", "", "warning", "failing").index(row.level)
 
 
 SORTS: Final[Mapping[str, Callable[[Row], tuple[object, ...]]]] = {
@@ -68,59 +51,37 @@ SORTS: Final[Mapping[str, Callable[[Row], tuple[object, ...]]]] = {
     "p99": lambda row: (-(row.signals.p99_ms or -1.0), -(row.signals.p50_ms or -1.0)),
     "name": lambda row: (),
 }
+_LEVELS: Final[Mapping[State, Level]] = {"failing": "failing", "degraded": "warning"}
 _LEAST = 9  # minimum width of a truncated column
 _NUMBERS = ("RATE", "SUCCESS", "P50", "P99", "DENIED")
 
 
-def services_table(traffic: Traffic, overview: Overview, causes: Mapping[str, str] = {}) -> Table:
+def services_table(health: Health, hops: Mapping[str, str] = {}) -> Table:
     """Build a table with a row for each service, including services without traffic.
 
-    `causes` has the hops at which calls to other clusters fail, by the name of the called service.
+    `hops` has the hops at which calls to other clusters fail, by the name of the called service.
     """
+    traffic = health.traffic or Traffic(0, (), (), ())
     called = {fold(one.name): one for one in traffic.services}
-    states = {fold(one.name): one for one in overview.services}
-    silent = {fold(one.service): str(one) for one in traffic.silent if fold(one.service) in called}
-    suspects = {fold(suspect.service): (rank, suspect.text) for rank, suspect in enumerate(traffic.suspects[::-1], 1)}
-    suspects = {
-        fold(row.destination): (0, f"calls from {row.source or 'outside the mesh'} have stopped")
-        for row in traffic.stopped[::-1]
-    } | suspects
-    if hosts := traffic.suspect_hosts:
-        suspects |= dict.fromkeys(map(fold, hosts.services), (len(traffic.suspects) + 1, f"likely cause: {hosts.name}"))
-    explained = {fold(name): upstreams for name, upstreams in traffic.explained_by.items()}
+    registered = {fold(one.name): one for one in health.overview.services} if health.overview else {}
     rows, extra = [], _connection_headings(traffic)
-    for key in called.keys() | states.keys():
-        metrics, state = called.get(key), states.get(key)
-        name = state.name if state else metrics.name if metrics else key
-        known: TrafficMetrics = metrics or TrafficMetrics()
-        failing = metrics.why if metrics else ""
-        suspicion, symptom = suspects.get(key, (0, ""))
-        level = "warning" if (failing or symptom) and known.level != "failing" else known.level
-        if state is not None and state.passing < state.instances:
-            # The same thresholds as in the web UI (`ofHealth` in judge.js).
-            level = "failing" if state.critical == state.instances or level == "failing" else "warning"
-        instances = f"{state.passing}/{state.instances}" if state else "-"
-        why = (
-            (state.why or silent.get(key) or _counted_cause(known))
-            if state
-            else ""
-            if failing
-            else "no instance is registered"
-        )
-        if origin := split_label(name)[1]:
-            why = _counted_cause(known) or f"in the {origin}"
-        why = why if state and state.why else causes.get(name, why)
-        if key in explained and not symptom and level in ("warning", "failing"):
-            failing = f"caused by its calls to {format_list(explained[key], 3)}"
-        cells = (name, *_cells(known, extra), instances, "; ".join(filter(None, (why, failing or symptom))))
-        rows.append(Row(key, (name,), cells, level, known, suspicion))
+    for place, service in enumerate(health.services):
+        key = fold(service.name)
+        metrics, known = called.get(key, TrafficMetrics()), registered.get(key)
+        level = _LEVELS.get(service.state, "faint" if metrics.is_idle else "")
+        instances = f"{known.passing}/{known.instances}" if known else "-"
+        why = "; ".join(filter(None, (hops.get(service.name), service.why)))
+        cells = (service.name, *_cells(metrics, extra), instances, why)
+        rows.append(Row(key, (service.name,), cells, level, metrics, place if service.state in _LEVELS else inf))
     return Table(("SERVICE", *_NUMBERS, *extra, "INSTANCES", "WHY"), tuple(rows))
 
 
-def _counted_cause(metrics: TrafficMetrics) -> str:
-    if metrics.not_http:
-        return "callers send data that is not HTTP: set its Protocol to tcp"
-    return "its callers' circuit breaker rejects calls" if metrics.overflowed else ""
+def cluster_notes(health: Health) -> list[str]:
+    """Describe the causes that are no services, and what could not be read."""
+    nodes = {node.name: node for node in health.nodes}
+    notes = [] if health.quorum.has_leader else [health.quorum.text]
+    notes += (f"node {cause.name}: {nodes[cause.name].why}" for cause in health.causes if cause.type == "node")
+    return [*notes, *(f"cannot read {subject}" for subject in health.unknown)]
 
 
 def edges_table(traffic: Traffic, service: str = "") -> Table:

@@ -119,6 +119,8 @@ def describe_routing(
         for port in (ports.named(name),)
     ]
     tcp_sources: list[Source | None] = [one.source for one in own.tcp_routes for _rule in one.rules]
+    if not tcp_sources and chain.tcp_routes and traced.rule_sources:  # a splitter also divides connections
+        tcp_sources += (one for one in traced.rule_sources[0][-1] if one.kind == "service-splitter")
     tcp_sources.append(own.shift.source if own.shift else None)  # a canary can add a last rule
     protocol = called_protocol(chain, ports, ports.default)
     has_http = any(map(may_carry_http, [one["Protocol"] for one in named] or [protocol]))

@@ -2,7 +2,7 @@
 
 import math
 from datetime import datetime
-from typing import Literal, NamedTuple
+from typing import Final, Literal, NamedTuple, get_args
 
 import msgspec
 
@@ -12,11 +12,36 @@ from mesh.traffic_metrics.report import KeyFailure
 from mesh.traffic_metrics.routes import OTHER
 
 Level = Literal["", "warning", "failing", "faint"]
+State = Literal["failing", "degraded", "healthy", "unknown"]
+STATES: Final[tuple[State, ...]] = get_args(State)  # a service has the first that any of its signs shows
 
-# A row is coloured when its error rate reaches one of these shares and it has at least FAILURES_MIN failures.
+# Calls are degraded or failing when their error rate reaches one of these shares, with at least FAILURES_MIN failures.
 WARNING_SHARE = 0.01
 FAILING_SHARE = 0.05
 FAILURES_MIN = 5
+RECOVERED_CALLS_MIN: Final = 5
+RECOVERED_CHANCE_MAX: Final = 0.001  # that a service which still fails has only successes in a sample
+
+
+def state_of_calls(requests: int, failed: int, *, is_active: bool = False) -> State:
+    """Judge an error rate. Without requests, `is_active` is true if connections are open or carry bytes."""
+    if not requests:
+        return "healthy" if is_active else "unknown"
+    if failed < max(FAILURES_MIN, WARNING_SHARE * requests):
+        return "healthy"
+    return "degraded" if failed < FAILING_SHARE * requests else "failing"
+
+
+def state_of_checks(instances: int, critical: int, why: str) -> State:
+    """Judge a service by its health checks. `why` describes those that do not pass."""
+    if 0 < instances <= critical:
+        return "failing"
+    return "degraded" if critical or why else "healthy" if instances else "unknown"
+
+
+def has_recovered(succeeded: int, failed_share: float) -> bool:
+    """Return whether so many calls in a row would hardly succeed at this error rate."""
+    return succeeded >= RECOVERED_CALLS_MIN and (1 - failed_share) ** succeeded <= RECOVERED_CHANCE_MAX
 
 
 def format_share(part: int, total: int) -> str:
@@ -62,12 +87,17 @@ class TrafficMetrics(msgspec.Struct, rename="pascal", frozen=True, kw_only=True)
         return not (self.requests or self.open or self.sent_rate or self.received_rate)
 
     @property
+    def calls_state(self) -> State:
+        """The state by the error rate."""
+        return state_of_calls(self.requests, self.failed, is_active=not self.is_idle)
+
+    @property
     def level(self) -> Level:
         """The severity that selects the display colour, derived from the error rate, denials and stalled requests."""
-        share = self.failed / self.requests if self.requests else 0.0
-        if self.failed >= FAILURES_MIN and share >= WARNING_SHARE:
-            return "failing" if share >= FAILING_SHARE else "warning"
-        return "warning" if self.denied or self.stalled >= FAILURES_MIN else "faint" if self.is_idle else ""
+        if self.calls_state == "failing":
+            return "failing"
+        is_troubled = self.calls_state == "degraded" or self.denied or self.stalled >= FAILURES_MIN
+        return "warning" if is_troubled else "faint" if self.is_idle else ""
 
 
 class EdgeRow(TrafficMetrics, frozen=True, kw_only=True):

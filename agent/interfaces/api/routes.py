@@ -1,6 +1,7 @@
 """Assembly of an agent's HTTP API: creates each endpoint family with its dependencies."""
 
 from collections.abc import Awaitable, Callable, Iterator, Sequence
+from contextlib import suppress
 from functools import partial
 from typing import TYPE_CHECKING
 
@@ -88,6 +89,7 @@ from agent.interfaces.api.middleware.read_admission import with_overload_protect
 from agent.interfaces.api.middleware.revocation import with_revocation
 from agent.interfaces.api.observability.cluster_tap import ClusterTapApi
 from agent.interfaces.api.observability.egress import EgressApi
+from agent.interfaces.api.observability.health import StatesApi
 from agent.interfaces.api.observability.outdated import OutdatedApi
 from agent.interfaces.api.observability.overview import OverviewApi, security_of
 from agent.interfaces.api.observability.proxies import ProxiesApi
@@ -125,6 +127,8 @@ from agent.interfaces.api.service_mesh.resources import ResourcesApi
 from agent.system.runtime import Runtime
 from mesh.acl.usage import UsageRecord
 from mesh.agent_levels import OlderAgents
+from mesh.errors import MeshError
+from mesh.gossip.members import Member
 from mesh.model.acl import Mode
 from mesh.model.catalog import Service
 from mesh.model.query import GetCatalogSummary, ReadOptions
@@ -485,7 +489,7 @@ class Api:
         return self._cluster.host_token.secret if self._config.server else ""
 
     def _views(self, backend: Datacenter, datacenter: str) -> tuple[Route, ...]:
-        """Build the dashboard routes: overview, traffic and history."""
+        """Build the dashboard routes: overview, traffic, health and history."""
         journal = Shared(partial(backend.ask, JournalCall()))
 
         def signals(requested: MetricsRequest) -> Awaitable[EdgesGathered]:
@@ -501,17 +505,29 @@ class Api:
                 return self._cluster.acl.mode, self._cluster.port.is_closed
             return await remote_security()
 
+        async def members() -> Sequence[Member]:
+            if datacenter != self._config.datacenter:
+                return ()
+            with suppress(MeshError):
+                return await self._cluster.all_members()
+            return self._cluster.members()
+
+        status = Shared(partial(backend.ask, StatusCall()))
+        overview = OverviewApi(
+            backend, datacenter, self._cache, status=status, journal=journal, security=security, runtime=self._runtime
+        )
+        traffic = TrafficMetricsApi(datacenter, signals, journal, self._runtime, read_catalog)
         return (
-            *OverviewApi(
+            *overview.routes(),
+            *traffic.routes(),
+            *StatesApi(
                 backend,
-                datacenter,
-                self._cache,
-                status=Shared(partial(backend.ask, StatusCall())),
+                overview=overview.overview,
+                traffic=traffic.traffic,
+                status=status,
                 journal=journal,
-                security=security,
-                runtime=self._runtime,
+                members=members,
             ).routes(),
-            *TrafficMetricsApi(datacenter, signals, journal, self._runtime, read_catalog).routes(),
             *RouteMetricsApi(datacenter, lambda token, call: backend.on_behalf(token).ask(call)).routes(),
             *EgressApi(datacenter, signals, partial(read_pairs, backend)).routes(),
             *ProxiesApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),

@@ -33,10 +33,12 @@ def read(shop: MeshHostShop, path: str) -> dict:
 
 def diagnose(shop: MeshHostShop) -> Diagnosis:
     findings = sorted(shown_findings(shop.check_on(shop.server.name)), key=lambda finding: finding["Rank"])
-    answers = {name: read(shop, name) for name in ("overview", "traffic")}
+    answers = {"health": read(shop, "health")}
     script = Path(__file__).with_name("ui_summary.mjs")
     summary = subprocess.check_output(["node", script], input=json.dumps(answers), text=True, timeout=60).strip()
-    return Diagnosis(findings=findings, summary=summary, traffic=answers["traffic"], load_average=os.getloadavg()[0])
+    return Diagnosis(
+        findings=findings, summary=summary, traffic=answers["health"]["Traffic"], load_average=os.getloadavg()[0]
+    )
 
 
 def identity(finding: dict) -> tuple[str, str, str]:

@@ -18,7 +18,7 @@ from mesh.model.acl import Rule
 from mesh.model.change import ServiceSince
 from mesh.traffic_metrics.report import Silent
 from tests.sim.incidents import REFUSED, Application, inject
-from tests.support.agents.incident_api import traffic_body
+from tests.support.agents.incident_api import judged, traffic_body
 
 ADVICE = Finding.of(kinds.GOSSIP_UNENCRYPTED, "not encrypted")
 
@@ -257,7 +257,7 @@ async def test_traffic_that_has_stopped_is_a_hint_and_is_never_called_healthy(se
     (hint,) = (finding for finding in found if finding.name == "traffic")
     assert (hint.code, is_failure(hint, (), strict=True)) == ("traffic-stopped", False)
     assert "from gateway to s0, " in hint.text.split(": ", 1)[1][:20]
-    table = traffic_view.services_table(await traffic_of(app), traffic_view.Overview(()))
+    table = traffic_view.services_table(judged(await traffic_of(app)))
     assert {row.level for row in table.rows} == {"warning"}
     app.rate = 3
     app.run(10)

@@ -5,8 +5,6 @@ from rich.cells import cell_len
 
 from agent.cli.observability.live_table import LiveTable
 from agent.cli.observability.traffic_view import (
-    Overview,
-    State,
     duration,
     edges_table,
     fit_to_width,
@@ -14,7 +12,9 @@ from agent.cli.observability.traffic_view import (
     services_table,
     sort_rows,
 )
+from agent.interfaces.analysis.health import Registered
 from agent.interfaces.analysis.traffic_metrics import EdgeRow, ServiceRow, Silent, Traffic, TrafficMetrics
+from tests.support.agents.incident_api import judged
 
 
 def edge(source: str, destination: str, requests: int, failed: int = 0, **fields: object) -> EdgeRow:
@@ -31,17 +31,19 @@ SERVICES = (
     ServiceRow(name="db", requests=600, rate=10.0, failed=60, failed_at_least=0.08),
 )
 STATES = (
-    State("api", 2, 2, 0, None, ""),
-    State("cron", 3, 2, 1, None, "1 of 3 instances critical: check 'disk' on n1: full"),
-    State("db", 1, 1, 0, None, ""),
-    State("web", 1, 1, 0, None, ""),
+    Registered(name="api", instances=2, passing=2, critical=0, why=""),
+    Registered(
+        name="cron", instances=3, passing=2, critical=1, why="1 of 3 instances critical: check 'disk' on n1: full"
+    ),
+    Registered(name="db", instances=1, passing=1, critical=0, why=""),
+    Registered(name="web", instances=1, passing=1, critical=0, why=""),
 )
 
 
 @pytest.fixture
 def live() -> LiveTable:
     live = LiveTable(sort="worst", shown="services")
-    live.take(Traffic(60, (), EDGES, SERVICES), Overview(STATES))
+    live.take(judged(Traffic(60, (), EDGES, SERVICES), STATES))
     return live
 
 
@@ -63,8 +65,17 @@ def test_failing_services_sort_first_and_idle_ones_last(live):
 
 @pytest.mark.parametrize(("critical", "level"), [(1, "warning"), (2, "failing")])
 def test_a_service_is_red_only_if_all_instances_are_critical(critical, level):
-    overview = Overview((State("api", 2, 2 - critical, critical, None, ""),))
-    assert services_table(Traffic(60, (), (), ()), overview).rows[0].level == level
+    assert (
+        services_table(
+            judged(
+                Traffic(60, (), (), ()),
+                [Registered(name="api", instances=2, passing=2 - critical, critical=critical, why="")],
+            )
+        )
+        .rows[0]
+        .level
+        == level
+    )
 
 
 def test_keys_open_a_services_calls_and_return(live):
@@ -90,15 +101,21 @@ def test_typing_filters_the_rows(live):
 
 def test_the_selected_row_stays_selected_while_others_move(live):
     press(live, "end")
-    live.take(Traffic(60, (), EDGES, (ServiceRow(name="web", requests=9, rate=0.1),)), Overview(STATES))
+    live.take(judged(Traffic(60, (), EDGES, (ServiceRow(name="web", requests=9, rate=0.1),)), STATES))
     assert [line.text.split()[0] for line in live.lines(80, 20) if line.style == "selected"] == ["web"]
 
 
 @pytest.mark.parametrize("width", [12, 20, 40, 80, 200])
 @pytest.mark.parametrize("height", [6, 12, 60])
 def test_the_table_fits_a_screen_of_any_size(live, width, height):
-    wide = State("名前が長いサービス" * 30 + "\x1b[31m\u202e", 1, 0, 1, None, "critical\nsecond line")
-    live.take(Traffic(60, (), EDGES * 40, SERVICES), Overview((wide, *STATES)))
+    wide = Registered(
+        name="名前が長いサービス" * 30 + "\x1b[31m\u202e",
+        instances=1,
+        passing=0,
+        critical=1,
+        why="critical\nsecond line",
+    )
+    live.take(judged(Traffic(60, (), EDGES * 40, SERVICES), (wide, *STATES)))
     for _ in range(3):
         lines = live.lines(width, height)
         assert len(lines) == height
@@ -115,7 +132,7 @@ def test_narrow_terminals_lose_columns_from_the_right_and_never_the_name():
 
 
 def test_numbers_are_shown_with_no_false_precision():
-    table = services_table(Traffic(60, (), (), SERVICES), Overview(()))
+    table = services_table(judged(Traffic(60, (), (), SERVICES), ()))
     assert table.rows[0].cells[-1] == "no instance is registered"
     cells = {row.key: row.cells for row in edges_table(Traffic(60, (), EDGES, ())).rows}
     assert cells["web api http"][2:6] == ("100/s", "100%", "≤5.0ms", "≤250ms")
@@ -130,7 +147,7 @@ def test_numbers_are_shown_with_no_false_precision():
 
 def test_a_called_service_shows_that_its_application_does_not_listen():
     silent = tuple(Silent(name, "n1", "127.0.0.1:80") for name in ("db", "cron", "web"))
-    table = services_table(Traffic(60, (), EDGES, SERVICES, silent), Overview(STATES))
+    table = services_table(judged(Traffic(60, (), EDGES, SERVICES, silent), STATES))
     why = {row.key: row.cells[-1] for row in table.rows}
     assert why["db"].startswith("nothing listens at 127.0.0.1:80 on n1")
     assert why["cron"].startswith("1 of 3 instances critical")  # a check knows more
@@ -161,7 +178,7 @@ def test_a_few_failures_are_not_highlighted():
 
 def test_the_title_counts_one_row_in_the_singular() -> None:
     live = LiveTable(sort="worst", shown="edges")
-    live.take(Traffic(60, (), EDGES[:1], ()), Overview(()))
+    live.take(judged(Traffic(60, (), EDGES[:1], ()), ()))
     assert live.lines(80, 20)[0].text == "1 edge, by worst"
 
 

@@ -10,6 +10,7 @@ from agent.interfaces.analysis.checks.traffic import check_traffic
 from agent.interfaces.analysis.traffic_metrics import EdgeRow, FailingHop, ServiceRow, Traffic
 from mesh.causes import as_caused
 from mesh.federation import import_problem
+from tests.support.agents.incident_api import judged
 
 EDGE = EdgeRow(source="web", destination="api@dc2", requests=10, failed=10)
 TRAFFIC = Traffic(60, (), (EDGE,), (ServiceRow(name="api@dc2", requests=10, failed=10),))
@@ -61,7 +62,7 @@ def test_failing_remote_calls_name_their_hop_and_are_no_misspelled_upstream():
     assert found.text.endswith("api@dc2 fails at the hop `remote gateway`: dc2 has no mesh gateway")
     (found,) = check_traffic(TRAFFIC, Overview(()), (), lambda _: ())
     assert "mesh explain -from web -to api@dc2" in found.fix
-    assert traffic_view.services_table(TRAFFIC, traffic_view.Overview(())).rows[0].cells[-1] == "in the datacenter dc2"
+    assert traffic_view.services_table(judged(TRAFFIC)).rows[0].cells[-1] == "in the datacenter dc2"
 
 
 def test_a_call_fails_only_if_no_path_in_use_works():

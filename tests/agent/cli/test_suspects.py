@@ -12,7 +12,7 @@ from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.acl import Rule
 from mesh.model.change import Change, retirement
 from tests.sim.incidents import Application, inject
-from tests.support.agents.incident_api import traffic_body
+from tests.support.agents.incident_api import judged, traffic_body
 
 
 def incident(fault, seconds=60):
@@ -37,7 +37,7 @@ async def test_slowness_alone_comes_first_and_fails_no_check():
     (finding,) = await findings_of(app)
     assert (finding.name, is_failure(finding, (), strict=True)) == (name, False)
     assert finding.text.startswith("likely root cause: calls are slow")
-    table = traffic_view.services_table(await traffic_of(app), traffic_view.Overview(()))
+    table = traffic_view.services_table(judged(await traffic_of(app)))
     assert traffic_view.sort_rows(table.rows, "worst")[0].key == name
 
 
@@ -129,5 +129,5 @@ async def test_a_suspect_is_named_although_the_journal_is_unavailable():
 async def test_the_table_sends_the_reader_from_a_failing_caller_to_its_upstream():
     app, name = incident("failing")
     traffic = await traffic_of(app)
-    rows = {row.key: row.cells[-1] for row in traffic_view.services_table(traffic, traffic_view.Overview(())).rows}
+    rows = {row.key: row.cells[-1] for row in traffic_view.services_table(judged(traffic)).rows}
     assert f"caused by its calls to {name}" in rows[traffic.suspects[0].affected[0]]

@@ -1,13 +1,25 @@
-"""The response of /v1/mesh/traffic for a simulated application."""
+"""The responses of /v1/mesh/traffic and /v1/mesh/health for a simulated application."""
+
+from msgspec.structs import asdict
 
 from agent.common.http.messages import ApiRequest
 from agent.common.http.params import Params
 from agent.common.rpc.calls import EdgesGathered
+from agent.interfaces.analysis.health import Health, Overview, assess
+from agent.interfaces.analysis.node_states import Nodes, quorum_of
 from agent.interfaces.api.observability.traffic_metrics import TrafficMetricsApi
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import ALLOW_ALL
 from mesh.errors import Unreachable
 from mesh.model.change import Journal
+
+NODES = Nodes(quorum=quorum_of("10.0.0.1:8300", ["10.0.0.1:8300"], ()), nodes=())
+
+
+def judged(traffic, services=(), nodes=NODES):
+    """Return /v1/mesh/health, as a command reads it, for this traffic and these rows of the overview."""
+    overview = Overview(tuple(services))
+    return Health(**asdict(assess(overview, traffic, nodes)), overview=overview, traffic=traffic)
 
 
 async def traffic_body(app, changes=(), rights=ALLOW_ALL, missing=(), since=()):

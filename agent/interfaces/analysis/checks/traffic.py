@@ -23,6 +23,7 @@ from agent.interfaces.analysis.traffic_metrics import (
     RouteRow,
     Traffic,
     format_share,
+    has_recovered,
 )
 from mesh.errors import format_count
 from mesh.findings import kinds
@@ -38,8 +39,6 @@ from mesh.traffic_metrics.instances import CANCELLED, SLOW_HANDSHAKE, STALLED, U
 OUTAGE_SHARE: Final = FAILING_SHARE  # of a service's calls; fewer failed calls are a warning
 HANG_S: Final = 30.0  # until then, stalled calls may be a few unusually slow ones, and are no outage
 SAMPLED_MAX: Final = 3  # services whose live calls are sampled, which takes seconds for each
-RECOVERED_CALLS_MIN: Final = 5
-RECOVERED_CHANCE_MAX: Final = 0.001  # that a service which still fails has only successes in a sample
 BLOCKED_AGE_MAX: Final = timedelta(minutes=10)
 _OVERFLOW: Final = (
     "its circuit breaker is open, because a caller has reached its limit of connections or requests",
@@ -202,7 +201,7 @@ def _check_failing(
         tap: Sample = sample if number < SAMPLED_MAX else lambda _: ()
         calls = tap({"direction": "outbound", "target": name})
         succeeded = _latest_successes(calls, edges[key])
-        if not hanging and _has_recovered(succeeded, failed / max(failed, total)):
+        if not hanging and has_recovered(succeeded, failed / max(failed, total)):
             fix = f"confirm that it has recovered: mesh traffic {name}"
             yield Finding.of(
                 kinds.CALLS_FAIL, _with(f"{text}, but the latest {succeeded} succeeded", sick), fix, *objects
@@ -271,10 +270,6 @@ def _latest_successes(calls: Sequence[Call], edges: Sequence[EdgeRow]) -> int:
         return 0
     counted = [edge.calls_since_failure for edge in edges if edge.failed]
     return len(calls) + (0 if None in counted else sum(filter(None, counted)))
-
-
-def _has_recovered(succeeded: int, failed_share: float) -> bool:
-    return succeeded >= RECOVERED_CALLS_MIN and (1 - failed_share) ** succeeded <= RECOVERED_CHANCE_MAX
 
 
 def _with(text: str, instances: Sequence[InstanceRow]) -> str:

@@ -15,6 +15,7 @@ from agent.common.http.permission import readable
 from agent.common.http.request import READ
 from agent.common.rpc.calls import AgentTlsCall, ShowAgentTls, StatusResponse
 from agent.host.sidecars.inputs import MESH_SERVICES
+from agent.interfaces.analysis.traffic_metrics import State, state_of_checks
 from agent.interfaces.api.common.endpoints import route
 from agent.interfaces.api.common.family import ReadResult, StateFamily
 from agent.interfaces.api.common.json_forms import rfc3339
@@ -61,6 +62,7 @@ class ServiceState(TypedDict):
     Name: str
     Kind: str
     Protocol: str
+    State: Annotated[State, "The state by the health checks alone"]
     Instances: Annotated[int, "The number of instances"]
     Passing: Annotated[int, "The number that are passing"]
     Warning: Annotated[int, "The number that have a warning"]
@@ -127,7 +129,8 @@ class OverviewApi(StateFamily):
         query=READ,
         answer=Overview,
     )
-    async def _overview(self, request: ApiRequest) -> ApiResponse:
+    async def overview(self, request: ApiRequest) -> ApiResponse:
+        """Return the summary, as far as the request may read it."""
         backend, options = self._backend(request), request.read_options()
         result = await backend.read(GetCatalogSummary(), options)
         config, journal, status = await self._config(request), await self._journal(), await self._status()
@@ -217,11 +220,12 @@ def _shows_start_or_stop(check: FailingCheck) -> bool:
 
 
 def _state(service: ServiceSummary, protocol: str, since: tuple[float, bool]) -> ServiceState:
-    since_s, is_recent = since
+    (since_s, is_recent), why = since, unhealthy_reason(service)
     return {
         "Name": service.name,
         "Kind": service.kind,
         "Protocol": protocol,
+        "State": state_of_checks(service.instances.total, service.instances.critical, why),
         "Instances": service.instances.total,
         "Passing": service.instances.passing,
         "Warning": service.instances.warning,
@@ -229,7 +233,7 @@ def _state(service: ServiceSummary, protocol: str, since: tuple[float, bool]) ->
         "Tags": service.tags,
         "InMesh": service.is_meshed or bool(service.failing and service.failing.name == CRASH_CHECK_NAME),
         "Since": rfc3339(since_s) if since_s else None,
-        "Why": unhealthy_reason(service),
+        "Why": why,
         "FailingCheck": service.failing.name if service.failing else "",
         "FailingNode": service.failing.node if service.failing else "",
         "OtherFailing": [{"Name": one.name, "Node": one.node} for one in service.other_failing],

@@ -186,3 +186,11 @@ async def test_a_blocking_query_returns_when_a_canary_advances(api, nursery):
 
     nursery.start_soon(advance)
     assert routes(await routing(api, index=index, wait="1m"))[0][0] == {"v1.api": 50, "v2.api": 50}
+
+
+async def test_a_splitter_is_the_source_of_its_split_of_connections(api):
+    await write(api, "proxy-defaults", "global", {"Config": {"protocol": "auto"}})
+    await write(api, "service-resolver", "api", {"Subsets": SUBSETS})
+    splits = [{"Weight": 90, "ServiceSubset": "v1"}, {"Weight": 10, "ServiceSubset": "v2"}]
+    await write(api, "service-splitter", "api", {"Splits": splits})
+    assert [sources(route) for route in (await routing(api))["TcpRoutes"]] == [["service-splitter api"]]

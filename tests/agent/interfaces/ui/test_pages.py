@@ -3,7 +3,6 @@
 import re
 from contextlib import asynccontextmanager
 from importlib import resources
-from pathlib import Path
 
 import httpx
 import pytest
@@ -15,7 +14,6 @@ from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpSettings
 from agent.interfaces.ui.pages import Pages
 from agent.system.runtime import Runtime
-from mesh.model.check import SERF_HEALTH_NAME
 
 STATIC = resources.files("agent.interfaces.ui") / "static"
 BYTES_MAX = 375_000  # of all files, uncompressed: a phone loads them over a tunnel
@@ -83,8 +81,3 @@ async def test_browsers_are_redirected_to_the_web_ui_and_probes_get_a_response()
 
 def test_the_page_stays_small():
     assert 0 < sum(file.stat().st_size for file in STATIC.rglob("*") if file.is_file()) < BYTES_MAX
-
-
-def test_the_web_ui_knows_the_agents_name_for_the_gossip_check():
-    script = Path(__file__).parents[4] / "agent/interfaces/ui/static/core/judge.js"
-    assert f'SERF_HEALTH_NAME = "{SERF_HEALTH_NAME}"' in script.read_text()

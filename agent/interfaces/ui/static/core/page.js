@@ -6,10 +6,13 @@
 
 import { addressOf } from "./address.js";
 import { request } from "./api.js";
+import { h } from "./dom.js";
+import { doubt } from "./parts.js";
 import { Reading, nameOf } from "./reads.js";
 import { redraw } from "./redraw.js";
 import { isSignedOut } from "./rights.js";
 import { settings } from "./settings.js";
+import { name } from "./text.js";
 
 /** @typedef {import("./dom.js").Content} Content */
 /** @typedef {import("./reads.js").Read} Read */
@@ -79,6 +82,24 @@ export class Page {
       this.readings.set(name, known?.name === nameOf(full) ? known : new Reading(full));
     }
     for (const [name, reading] of before) if (this.readings.get(name) !== reading) reading.end();
+    doubt(this.failing.length > 0);
+  }
+
+  /** The reads of this datacenter that get no response or a server's error. A denial and a missing object are responses. */
+  get failing() {
+    return [...this.readings.values()].filter(({ read, failure }) => !read.isRemote && failure && (!failure.status || failure.status === 429 || failure.status >= 500));
+  }
+
+  /** Render the failing reads that the screen is shown without, or with an earlier result of. */
+  failureNotice() {
+    const failing = this.failing.filter(({ read, data }) => read.isMinor || data !== undefined);
+    const reasons = new Map(failing.map(({ failure, read }) => [failure?.message ?? "", read.path]));
+    return failing.length > 0 && h(
+      "div",
+      { key: "failures", class: "notice warning failures", role: "status" },
+      "This page is incomplete or out of date, and cannot confirm any health. Retrying…",
+      [...reasons].map(([message, path]) => h("p", { class: "why" }, name(message), " (", name(path), ")")),
+    );
   }
 
   /** Merge values into `state` and redraw. @param {Record<string, any>} values */

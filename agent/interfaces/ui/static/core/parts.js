@@ -12,9 +12,23 @@ const SHAPES = { well: "●", warning: "▲", failing: "✖", unknown: "–" }; 
 /** @type {Record<string, Tone>} */
 const TONES = { passing: "well", warning: "warning", critical: "failing", maintenance: "warning" };
 
+let isInDoubt = false;
+
+/** Set whether a read of the open screen is failing. The screen may then miss a problem, so nothing is shown as healthy. @param {boolean} value */
+export function doubt(value) {
+  isInDoubt = value;
+}
+
+/** Return the tone that the screen's data can support. @param {Tone} tone @returns {Tone} */
+export function confirmed(tone) {
+  return tone === "well" && isInDoubt ? "unknown" : tone;
+}
+
 /** Render a state as a shape, a colour and a label. @param {Tone} tone @param {Content} text */
 export function state(tone, text) {
-  return h("span", { class: `state ${tone}` }, h("span", { "aria-hidden": "true" }, SHAPES[tone]), " ", text);
+  const shown = confirmed(tone);
+  const label = shown !== tone && text && typeof text === "string" ? "unknown" : text;
+  return h("span", { class: `state ${shown}` }, h("span", { "aria-hidden": "true" }, SHAPES[shown]), " ", label);
 }
 
 /** Render the health status of a check, node or service. @param {string} status @param {Content} [text] */

@@ -11,6 +11,11 @@ export let usage = null;
 
 /** Look up the features, as far as the token can see them. Never fails: a feature that is unknown counts as used. */
 export async function learnUsage() {
+  // Without a leader, each lookup would take long to fail, and the navigation waits for them.
+  if (!(await request("GET", "/v1/status/leader").catch(() => null))?.data) {
+    usage ??= { gateways: true, kubernetes: true, sessions: true, clusters: true };
+    return;
+  }
   const [gateways, kubernetes, sessions, datacenters, peers] = await Promise.all([
     may("mesh") && hasMore("/v1/gateways").then((isUsed) => isUsed || hasMore("/v1/mesh/overview", 0, (data) => data.Services.filter((/** @type {any} */ one) => one.Kind))),
     hasMore("/v1/mesh/workloads"),

@@ -1,7 +1,7 @@
 // @ts-check
 /**
  * Layout of the service graph: columns with callers on the left and few edge crossings. Existing nodes keep their
- * positions, so the graph is stable across updates until the next full layout. This is Sugiyama's method without dummy
+ * positions across updates, unless a full layout is clearly more readable. This is Sugiyama's method without dummy
  * nodes for long edges. It assigns columns by longest path, orders each column by barycenter, and then places each node as
  * close to its neighbours as that order allows.
  */
@@ -21,9 +21,18 @@ export function layout(nodes, edges, before = new Map()) {
   const names = [...nodes].sort();
   const near = neighbours(names, [...edges].sort());
   const known = names.filter((name) => before.has(name));
-  if (known.length && known.length >= KEPT_SHARE * names.length) return withNewcomers(names, near, before);
-  const columns = ordered(columnsOf(names, near), near);
-  return heights(columns, near);
+  const columns = columnsOf(names, near);
+  if (known.length && known.length >= KEPT_SHARE * names.length) {
+    const kept = withNewcomers(names, near, before);
+    const fresh = new Map(columns.flatMap((column, place) => column.map((name) => [name, place])));
+    if (backEdges(near, (name) => kept.get(name)?.column ?? 0) <= backEdges(near, (name) => fresh.get(name) ?? 0)) return kept;
+  }
+  return heights(ordered(columns, near), near);
+}
+
+/** Count the edges that do not lead to a later column. They pass behind nodes, and have no room for a label. @param {Near} near @param {(name: string) => number} columnOf */
+function backEdges(near, columnOf) {
+  return [...near].flatMap(([name, { callees }]) => callees.filter((callee) => columnOf(callee) <= columnOf(name))).length;
 }
 
 /** @typedef {Map<string, {callers: string[], callees: string[]}>} Near */

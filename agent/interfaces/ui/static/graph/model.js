@@ -2,15 +2,16 @@
 /** The contents of the service graph: which calls it shows, and the text and state of each node and edge. */
 
 import { byteRate, latency, rate, whole } from "../core/format.js";
-import { clusterOf, hasStopped, isActive, isHostsFault, isTcp, isUser, ofCalls, ofHealth, rank, unregistered, worst } from "../core/judge.js";
+import { byName, hasProblem, hasStopped, isActive, isTcp, rank, toneOf } from "../core/health.js";
+import { clusterOf, isUser } from "../core/names.js";
+import { confirmed } from "../core/parts.js";
 import { problems, share, total, versionsOf } from "../screens/calls.js";
 import { inProgress, split } from "../screens/canary.js";
 
 /** @typedef {import("../core/page.js").Page} Page */
-/** @typedef {import("../core/judge.js").Call} Call */
-/** @typedef {import("../core/judge.js").Golden} Golden */
-/** @typedef {import("../core/judge.js").Service} Service */
-/** @typedef {import("../core/judge.js").Trouble} Trouble */
+/** @typedef {import("../core/health.js").Call} Call */
+/** @typedef {import("../core/health.js").Golden} Golden */
+/** @typedef {import("../core/health.js").Suspect} Suspect */
 /** @typedef {import("./picture.js").Role} Role */
 
 export const OUTSIDE = "outside the mesh"; // the source of calls without an identity, such as a gateway's clients
@@ -38,48 +39,44 @@ export function namesIn(calls) {
   return [...new Set(calls.flatMap((call) => [call.Source, call.Destination]))];
 }
 
-/** Return the calls on the paths to the suspects. @param {Call[]} calls @param {Trouble[]} troubles */
-export function onPaths(calls, troubles) {
-  const hops = troubles.flatMap(({ suspect }) => suspect?.Path.map((to, place) => [suspect.Path[place - 1] ?? "", to]) ?? []);
+/** Return the calls on the paths to the suspects. @param {Call[]} calls @param {Suspect[]} suspects */
+export function onPaths(calls, suspects) {
+  const hops = suspects.flatMap(({ Path }) => Path.map((to, place) => [Path[place - 1] ?? "", to]));
   const isCaller = (/** @type {string} */ name) => !name || calls.some((call) => call.Source === name); // a pod calls as its account
   return new Set(calls.filter((call) => hops.some(([from, to]) => call.Destination === to && (call.Source === from || !isCaller(from)))));
 }
 
-/** @param {Page} page @param {Call[]} calls @param {Trouble[]} troubles @param {string} [centre] @returns {import("./picture.js").Graph} */
-export function graphOf(page, calls, troubles, centre) {
-  const { overview, traffic } = page.answers;
-  /** @type {Map<string, Service>} */
-  const health = new Map(overview.Services.map((/** @type {Service} */ one) => [one.Name, one]));
-  const totals = new Map(traffic.Services.map((/** @type {any} */ one) => [one.Name, one]));
+/** @param {Page} page @param {Call[]} calls @param {string} [centre] @returns {import("./picture.js").Graph} */
+export function graphOf(page, calls, centre) {
+  const { Overview: overview, Traffic: traffic, Services } = page.answers.health;
+  const [registered, totals, judged] = [byName(overview?.Services), byName(traffic.Services), byName(Services)];
   const names = namesIn(calls);
   const isFew = names.length <= NODES_FEW;
   const sending = new Set(traffic.Edges.filter(isActive).map((/** @type {Call} */ call) => call.Source));
   const dialed = new Map(calls.filter((call) => call.Outcome).reverse().map((call) => [call.Destination, call]));
   const splits = new Map(inProgress(page).map((canary) => [canary.Service, split(canary)]));
-  // Finding a root cause or a missing registration needs the whole catalog.
-  const roles = page.isPartial("overview") ? new Map() : rolesOf(troubles, traffic, unregistered(overview.Services, traffic.Services));
   const removed = new Set(traffic.Removed);
   const nodes = names.map((one) => {
-    const [service, inbound, role, egress] = [health.get(one), totals.get(one), roles.get(one), dialed.get(one)];
+    const [service, inbound, role, egress] = [registered(one), totals(one), judged(one)?.Role || undefined, dialed.get(one)];
     const isExternal = !one || Boolean(egress) || (!service && one.includes("."));
     const quiet = isUser(one) ? one.split("/")[0].replace(":", ", ") : egress ? `${egress.Outcome} host` : sending.has(one) ? (clusterOf(one) ? "remote caller" : one ? "outbound only" : "clients") : removed.has(one.toLowerCase()) ? "deregistered" : "idle";
     return {
       name: one || OUTSIDE,
       role,
       place: /** @type {import("./picture.js").Location | undefined} */ (isUser(one) ? "user" : clusterOf(one) ? "remote" : isExternal ? "external" : undefined),
-      tone: worst(ofHealth(service), ofCalls(inbound), inbound?.Denied || role || isCut(egress) ? "warning" : "unknown"),
-      text: isActive(inbound) ? summary(inbound, role, isFew) : quiet,
+      tone: isCut(egress) ? "warning" : confirmed(toneOf(judged(one))),
+      text: judged(one)?.LeftWith ? "down: its host has left" : isActive(inbound) ? summary(inbound, role, isFew) : quiet,
       versions: splits.get(one) ?? versionsOf(service),
       href: !one ? page.link(["gateways"]) : egress ? page.link(["topology"], { filter: one }) : page.link(["services", one]),
       isCentre: one === centre,
     };
   });
-  const path = onPaths(calls, troubles);
+  const path = onPaths(calls, traffic.Suspects);
   const edges = calls.map((call) => {
-    const line = edge(call, roles.get(call.Destination) === "affected", { isFew, isCentred: Boolean(centre) });
-    const marked = { ...line, tone: worst(line.tone, "warning"), isOnPath: path.has(call), isMinor: line.isMinor && !path.has(call) };
+    const line = edge(call, judged(call.Destination)?.Role === "affected", { isFew, isCentred: Boolean(centre) });
+    const marked = { ...line, tone: line.tone === "failing" ? line.tone : /** @type {const} */ ("warning"), isOnPath: path.has(call), isMinor: line.isMinor && !path.has(call) };
     if (hasStopped(traffic, call)) return { ...marked, text: "stopped", brief: "stopped", isMinor: !isFew };
-    const isSlow = troubles.some(({ suspect }) => suspect?.Kind === "slow" && suspect.Service === call.Destination && suspect.Affected.includes(call.Source));
+    const isSlow = traffic.Suspects.some((/** @type {Suspect} */ suspect) => suspect.Kind === "slow" && suspect.Service === call.Destination && suspect.Affected.includes(call.Source));
     return isSlow || marked.isOnPath ? marked : line;
   });
   return { nodes, edges: edges.sort((one, other) => rank(one.tone) - rank(other.tone) || Number(one.isAffected) - Number(other.isAffected)) };
@@ -97,8 +94,8 @@ export function isCut(call) {
 function edge(call, isToAffected, { isFew, isCentred }) {
   const weight = call.Rate < 1 && !call.Open ? 0 : call.Rate < 100 ? 1 : 2;
   const line = { from: call.Source || OUTSIDE, to: call.Destination, weight, isTcp: isTcp(call), isAffected: false, isMinor: false };
-  const tone = ofCalls(call);
-  const isFailing = rank(tone) < 2;
+  const tone = toneOf(call);
+  const isFailing = hasProblem(call);
   if (isCut(call)) return { ...line, tone: "warning", text: `${call.Outcome}`, brief: `${call.Outcome}` };
   if (call.Denied > (isFailing ? call.Failed : 0)) return { ...line, tone: "warning", text: `${share(call.Denied, call.Requests)} denied`, brief: "denied" };
   if (isFailing) {
@@ -108,19 +105,6 @@ function edge(call, isToAffected, { isFew, isCentred }) {
   if (call.MeanMs) return { ...line, tone, text: `${rate(call.Rate)}, ${latency(call.MeanMs)}`, brief: latency(call.MeanMs), isMinor: !isFew };
   const brief = !isActive(call) ? "" : line.isTcp ? connections(call) : rate(call.Rate);
   return { ...line, tone, text: brief && (line.isTcp ? flow(call) : brief), brief, isMinor: !(isFew && (isCentred || line.isTcp)) };
-}
-
-/** Return the role of each service that takes part in a failure. @param {Trouble[]} troubles @param {any} traffic @param {Set<string>} missing the unregistered services */
-function rolesOf(troubles, traffic, missing) {
-  /** @type {Map<string, Role>} */
-  const roles = new Map();
-  for (const { service, begins, affected, suspect } of troubles) {
-    if (!begins || isHostsFault(traffic, service)) roles.set(service, "affected");
-    else if (suspect) roles.set(service, suspect === traffic.Suspects[0] && !traffic.SuspectHosts ? "cause" : "suspect");
-    else if (affected.length && !traffic.Suspects?.length && !traffic.SuspectHosts) roles.set(service, "cause");
-  }
-  for (const service of missing) roles.set(service, "unregistered");
-  return roles;
 }
 
 /** Summarize a node's inbound traffic. @param {Golden} calls @param {Role | undefined} role @param {boolean} hasRoom */

@@ -3,10 +3,10 @@
 
 import { h } from "../core/dom.js";
 import { bucket, byteRate, rate, success, whole } from "../core/format.js";
-import { isActive, isTcp, ofCalls, rank } from "../core/judge.js";
+import { hasProblem, isActive, isTcp, rank, toneOf } from "../core/health.js";
 import { state, when } from "../core/parts.js";
 
-/** @typedef {import("../core/judge.js").Golden} Golden */
+/** @typedef {import("../core/health.js").Golden} Golden */
 
 /** Describe the shares of failed and of denied calls, the larger one first. @param {Golden} calls */
 export function problems({ Requests, Failed, Denied }) {
@@ -14,11 +14,11 @@ export function problems({ Requests, Failed, Denied }) {
   return (Denied > Failed ? found.reverse() : found).filter((text) => text !== false);
 }
 
-/** Add up metrics. Percentiles cannot be added, so the result has none. @param {Golden[]} all @returns {Golden | undefined} */
+/** Add up metrics. Percentiles cannot be added, so the result has none. It has the worst state. @param {Golden[]} all @returns {Golden | undefined} */
 export function total(all) {
   if (all.length < 2) return all[0];
   const counts = ["Requests", "Failed", "ClientErrors", "Denied", "Rate", "Open", "Stalled", "SentRate", "ReceivedRate", "BytesSent", "BytesReceived"].map((field) => [field, all.reduce((sum, one) => sum + (Object(one)[field] ?? 0), 0)]);
-  return { ...all[0], ...Object.fromEntries(counts), P50Ms: null, P99Ms: null };
+  return { ...all[0], ...Object.fromEntries(counts), State: all.toSorted((one, other) => rank(toneOf(one)) - rank(toneOf(other)))[0].State, P50Ms: null, P99Ms: null };
 }
 
 /** @param {number} part @param {number} all */
@@ -66,9 +66,8 @@ export function columns(of, all = []) {
       isNumber: true,
       by: by((calls) => calls.FailedAtLeast + calls.Denied / calls.Requests),
       cell: cell((calls) => {
-        const tone = ofCalls(calls);
         const text = success(calls.Failed + calls.Denied, calls.Requests);
-        return rank(tone) < 2 ? state(tone, text) : text;
+        return hasProblem(calls) ? state(toneOf(calls), text) : text;
       }),
     },
     {
@@ -86,7 +85,7 @@ export function columns(of, all = []) {
   ];
 }
 
-/** Describe the versions of a service's instances. @param {import("../core/judge.js").Service | undefined} service */
+/** Describe the versions of a service's instances. @param {import("../core/health.js").Service | undefined} service */
 export function versionsOf(service) {
   if (service?.Name === "consul") return ""; // the servers' label is the version of Consul's API
   return (service?.Versions ?? []).map(({ Name, Instances, Critical }) => `${Critical === Instances ? "✖ " : ""}${Name}${Instances > 1 ? ` ×${Instances}` : ""}`).join(", ");

@@ -3,7 +3,7 @@
 
 import { h } from "../core/dom.js";
 import { health } from "../core/parts.js";
-import { live, minor } from "../core/reads.js";
+import { live } from "../core/reads.js";
 import { table } from "../core/table.js";
 import { longText, name } from "../core/text.js";
 
@@ -28,7 +28,7 @@ export const screen = {
   reads: (page) =>
     showsAll(page)
       ? { checks: live("/v1/health/state/any") }
-      : { critical: live("/v1/health/state/critical"), warning: minor(live("/v1/health/state/warning")) },
+      : { critical: live("/v1/health/state/critical"), warning: live("/v1/health/state/warning") },
   view: (page) => {
     const { checks, critical = [], warning = [] } = page.answers;
     /** @type {Check[]} */
@@ -43,7 +43,7 @@ export const screen = {
         { name: "status", title: "State", of: (check) => check.Status },
         { name: "type", title: "Type", of: (check) => check.Type },
       ],
-      none: "All checks pass.",
+      none: page.failing.length || page.isPartial() ? "No failing check is known." : "All checks pass.",
       columns: [
         { title: "Check", by: (check) => check.Name, cell: (check) => h("strong", null, name(check.Name || check.CheckID)) },
         { title: "State", by: place, cell: (check) => health(check.Status) },

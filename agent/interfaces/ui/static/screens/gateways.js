@@ -4,7 +4,7 @@
 import { part } from "../core/api.js";
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
-import { ofHealth } from "../core/judge.js";
+import { toneOf } from "../core/health.js";
 import { lines, state } from "../core/parts.js";
 import { every, live, minor } from "../core/reads.js";
 import { matching, plainTable, table } from "../core/table.js";
@@ -13,7 +13,7 @@ import { expiry, hasListeners } from "./gateway.js";
 import { sources } from "./routes.js";
 
 /** @typedef {import("../core/page.js").Page} Page */
-/** @typedef {import("../core/judge.js").Service} Service */
+/** @typedef {import("../core/health.js").Service} Service */
 /** @typedef {import("./gateway.js").Status & {Listeners: any[], Instances: any[], AttachedRoutes: Record<string, number>}} Gateway */
 /** @typedef {{service: Service, port: string, host: string, targets: string[], certificates: import("./gateway.js").Certificate[], isServed: boolean}} Site */
 
@@ -63,7 +63,7 @@ function sites(page) {
     text: (row) => `${row.service.Name} ${row.port} ${row.host} ${row.targets}`,
     none: "No gateway runs yet. Publish a service with: mesh expose NAME -host HOST",
     columns: [
-      { title: "Gateway", by: (row) => row.service.Name, cell: (row) => state(ofHealth(row.service), link(page, row.service.Name)) },
+      { title: "Gateway", by: (row) => row.service.Name, cell: (row) => state(toneOf(row.service), link(page, row.service.Name)) },
       { title: "Port", by: (row) => row.port, cell: (row) => row.port },
       { title: "Host", by: (row) => row.host, cell: (row) => name(row.host) },
       { title: "Serves", cell: (row) => (row.isServed ? lines(row.targets.map(name)) : state("failing", "not served")) },

@@ -4,7 +4,8 @@
 import { part } from "../core/api.js";
 import { h } from "../core/dom.js";
 import { latency, whole } from "../core/format.js";
-import { clusterOf, isUser, ofCalls, rank } from "../core/judge.js";
+import { hasProblem } from "../core/health.js";
+import { clusterOf, isUser } from "../core/names.js";
 import { every, minor } from "../core/reads.js";
 import { may } from "../core/rights.js";
 import { section } from "../core/table.js";
@@ -12,7 +13,7 @@ import { name } from "../core/text.js";
 import { columns } from "./calls.js";
 
 /** @typedef {import("../core/page.js").Page} Page */
-/** @typedef {import("../core/judge.js").Golden & {Method: string, Path: string, MeanMs: number, ExtraMs: number}} Route */
+/** @typedef {import("../core/health.js").Golden & {Method: string, Path: string, MeanMs: number, ExtraMs: number}} Route */
 
 const ROUTES_S = 10;
 const SHOWN = 10;
@@ -33,14 +34,14 @@ function label({ Method, Path }) {
 export function failingRoutes(page, service, isSlow) {
   /** @type {Route[]} */
   const routes = page.answers[`routes ${service}`]?.Routes ?? [];
-  const failing = inOrder(routes).filter((one) => (isSlow ? one.ExtraMs : rank(ofCalls(one)) < 2)).map(label);
+  const failing = inOrder(routes).filter((one) => (isSlow ? one.ExtraMs : hasProblem(one))).map(label);
   const more = failing.length > NAMED && ` and ${failing.length - NAMED} more`;
   return failing.length > 0 && failing.length < routes.length && h("p", null, isSlow ? "Slow routes: " : "Failing routes: ", name(failing.slice(0, NAMED).join(", ")), more);
 }
 
 /** Order routes by name, after those that fail or have slowed down, and before the rest's row. @param {Route[]} routes */
 function inOrder(routes) {
-  const place = (/** @type {Route} */ route) => (rank(ofCalls(route)) < 2 ? 0 : route.ExtraMs ? 1 : route.Path === "/**" ? 3 : 2);
+  const place = (/** @type {Route} */ route) => (hasProblem(route) ? 0 : route.ExtraMs ? 1 : route.Path === "/**" ? 3 : 2);
   return [...routes].sort((one, other) => place(one) - place(other) || one.Path.localeCompare(other.Path) || one.Method.localeCompare(other.Method));
 }
 

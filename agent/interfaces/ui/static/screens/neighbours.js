@@ -5,7 +5,7 @@ import "../graph/picture.js";
 
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
-import { hasStopped, ofCalls, rank } from "../core/judge.js";
+import { hasStopped, rank, toneOf } from "../core/health.js";
 import { state } from "../core/parts.js";
 import { every, minor } from "../core/reads.js";
 import { matching, table } from "../core/table.js";
@@ -16,8 +16,7 @@ import { allowCommand } from "./verdict.js";
 
 /** @typedef {import("../core/dom.js").Content} Content */
 /** @typedef {import("../core/page.js").Page} Page */
-/** @typedef {import("../core/judge.js").Call} Call */
-/** @typedef {import("../core/judge.js").Trouble} Trouble */
+/** @typedef {import("../core/health.js").Call} Call */
 /** @typedef {import("../graph/picture.js").Graph} Graph */
 
 const WHOLE_MAX = 60; // a graph with more services shows only a part by default
@@ -44,18 +43,19 @@ export function egressRead(service) {
   return minor(every(EGRESS_S, "/v1/mesh/egress", { service }));
 }
 
-/** @param {Page} page @param {Call[]} calls @param {Trouble[]} troubles @param {string} [centre] @returns {Content} */
-export function neighbours(page, calls, troubles, centre) {
+/** @param {Page} page @param {Call[]} calls @param {string} [centre] @returns {Content} */
+export function neighbours(page, calls, centre) {
   const text = (/** @type {Call} */ call) => `${call.Source} ${call.Destination}`;
-  const path = onPaths(calls, troubles);
+  const { Traffic } = page.answers.health;
+  const path = onPaths(calls, Traffic.Suspects);
   const external = externalCalls(page, calls);
-  const urgency = (/** @type {Call} */ call) => (path.has(call) ? -1 : hasStopped(page.answers.traffic, call) ? rank("warning") : severity(call));
+  const urgency = (/** @type {Call} */ call) => (path.has(call) ? -1 : hasStopped(Traffic, call) ? rank("warning") : severity(call));
   const rows = [...calls, ...external].sort((one, other) => urgency(one) - urgency(other) || byName(one, other));
   const found = matching(page, rows, text);
   const count = namesIn(found).length;
   const isPart = count > WHOLE_MAX && !page.query.has("all");
   const busiest = [...found].sort((one, other) => urgency(one) - urgency(other) || magnitude(other) - magnitude(one));
-  const graph = graphOf(page, choose(busiest, isPart ? PART : ALL), troubles, centre);
+  const graph = graphOf(page, choose(busiest, isPart ? PART : ALL), centre);
   return h(
     "div",
     { class: graph.nodes.length > NODES_FEW ? "neighbours" : "neighbours few" },
@@ -86,7 +86,7 @@ export function neighbours(page, calls, troubles, centre) {
 
 /** Return the last hour's connections to external hosts that have no traffic metrics. @param {Page} page @param {Call[]} calls @returns {Call[]} */
 function externalCalls(page, calls) {
-  const { egress, traffic } = page.answers;
+  const { egress, health: { Traffic: traffic } } = page.answers;
   const measured = new Set(calls.map((call) => `${call.Source}\n${call.Destination}`));
   const removed = new Set(traffic.Removed);
   const found = new Map();
@@ -100,7 +100,7 @@ function externalCalls(page, calls) {
 
 /** Return a sort key that puts calls with a problem first. Counts are no part of it, as they change with each poll. @param {Call} call */
 function severity(call) {
-  return Math.min(rank(ofCalls(call)), rank(call.Denied || isCut(call) ? "warning" : "well"));
+  return Math.min(rank(toneOf(call)), rank(call.Denied || isCut(call) ? "warning" : "well"));
 }
 
 /** @param {Call} one @param {Call} other */

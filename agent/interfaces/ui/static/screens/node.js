@@ -3,22 +3,32 @@
 
 import { part } from "../core/api.js";
 import { h } from "../core/dom.js";
+import { byName, nodesRead } from "../core/health.js";
 import { facts, health } from "../core/parts.js";
-import { live } from "../core/reads.js";
+import { live, orNone } from "../core/reads.js";
 import { table } from "../core/table.js";
 import { name } from "../core/text.js";
 import { ORDER, checks, worstOf } from "./instances.js";
+import { blindSpots, nodeReport } from "./outages.js";
 
 /** @type {import("../core/page.js").Screen} */
 export const screen = {
   title: (page) => page.params.name,
-  reads: (page) => ({ node: live(`/v1/internal/ui/node/${part(page.params.name)}`) }),
+  reads: (page) => ({
+    states: nodesRead(),
+    node: page.answers.states?.Quorum.HasLeader && orNone(live(`/v1/internal/ui/node/${part(page.params.name)}`)),
+  }),
   view: (page) => {
-    const { node } = page.answers;
-    if (!node) return h("p", { class: "none" }, "This node does not exist, or your token cannot read it.");
+    const { node, states } = page.answers;
+    const judged = byName(states.Nodes)(page.params.name);
+    const report = [blindSpots(states), judged?.IsDown && h("section", { class: "verdict" }, nodeReport(page, judged, states.Quorum))];
+    if (!node) return report.some(Boolean) ? report : h("p", { class: "none" }, "This node does not exist, or your token cannot read it.");
     const place = (/** @type {any} */ service) => ORDER.indexOf(worstOf(of(service)));
-    const of = (/** @type {any} */ service) => node.Checks.filter((/** @type {any} */ check) => check.ServiceID === service.ID);
+    // A node's checks count for each of its instances.
+    const applies = (/** @type {any} */ check, /** @type {any} */ service) => (check.ServiceID ? check.ServiceID === service.ID : check.Status !== "passing");
+    const of = (/** @type {any} */ service) => node.Checks.filter((/** @type {any} */ check) => applies(check, service));
     return [
+      report,
       facts([
         ["Address", name(node.Address)],
         ...Object.entries(/** @type {Record<string, string>} */ (node.Meta ?? {})).filter(([, value]) => value).map(([key, value]) => /** @type {[string, any]} */ ([key, name(value)])),

@@ -2,14 +2,15 @@
 /** The list of nodes, unhealthy ones first. */
 
 import { h } from "../core/dom.js";
-import { state } from "../core/parts.js";
+import { nodesRead, toneOf } from "../core/health.js";
+import { confirmed, state, time } from "../core/parts.js";
 import { every, live, minor } from "../core/reads.js";
-import { settings } from "../core/settings.js";
 import { table } from "../core/table.js";
 import { name } from "../core/text.js";
 import { checks } from "./instances.js";
+import { blindSpots } from "./outages.js";
 
-/** @typedef {{Node: string, Address: string, Meta: Record<string, string>}} Node */
+/** @typedef {import("../core/health.js").NodeState & {place: number}} Node */
 
 const DETAILS_MAX = 500; // nodes; the services of more would take megabytes
 const SERVICES_SHOWN = 8;
@@ -17,43 +18,38 @@ const SERVICES_SHOWN = 8;
 /** @type {import("../core/page.js").Screen} */
 export const screen = {
   title: () => "Nodes",
-  reads: (page) => ({
-    nodes: live("/v1/catalog/nodes"),
-    critical: minor(live("/v1/health/state/critical")),
-    details: page.answers.nodes?.length <= DETAILS_MAX && minor(every(30, "/v1/internal/ui/nodes")),
-    servers: minor(every(60, "/v1/catalog/service/consul")),
-    members: page.datacenter === settings.datacenter && minor(every(60, "/v1/agent/members")),
+  reads: ({ answers: { states } }) => ({
+    states: nodesRead(),
+    catalog: states?.Quorum.HasLeader && minor(live("/v1/catalog/nodes")),
+    details: states?.Quorum.HasLeader && states.Nodes.length <= DETAILS_MAX && minor(every(30, "/v1/internal/ui/nodes")),
   }),
   view: (page) => {
-    /** @type {Map<string, any[]>} */
-    const failing = new Map();
-    for (const check of page.answers.critical ?? []) failing.set(check.Node, [...(failing.get(check.Node) ?? []), check]);
-    const count = (/** @type {Node} */ node) => failing.get(node.Node)?.length ?? 0;
-    const isComplete = page.answers.critical && !page.isPartial("critical");
-    const stateOf = (/** @type {Node} */ node) => (count(node) ? "critical" : isComplete ? "passing" : "unknown");
+    const { states, catalog, details } = page.answers;
+    /** @type {Map<string, Record<string, string>>} */
+    const meta = new Map(catalog?.map((/** @type {any} */ one) => [one.Node, one.Meta]));
     // Only gossip has Mesh's own version. The catalog has the version of the Consul API that the node implements.
-    const versions = new Map(page.answers.members?.map((/** @type {any} */ member) => [member.Name, member.Tags.mesh]));
-    const version = (/** @type {Node} */ { Node, Meta }) => versions.get(Node) ?? (Meta?.["consul-version"] ? `Consul API ${Meta["consul-version"]}` : "");
-    const servers = new Set(page.answers.servers?.map((/** @type {any} */ one) => one.Node));
-    const role = (/** @type {Node} */ node) => (servers.has(node.Node) ? "server" : !servers.size ? "" : version(node) ? "client" : "no agent");
+    const version = (/** @type {Node} */ { Name, Version }) => Version || (meta.get(Name)?.["consul-version"] ? `Consul API ${meta.get(Name)?.["consul-version"]}` : "");
+    const hasRoles = states.Nodes.some((/** @type {Node} */ node) => node.Role);
+    const role = (/** @type {Node} */ node) => node.Role || (hasRoles ? "no agent" : "");
+    const stateOf = (/** @type {Node} */ node) => (confirmed(toneOf(node)) === "unknown" || (node.State === "healthy" && page.isPartial("states")) ? "unknown" : node.State);
     /** @type {Map<string, string[]>} */
-    const services = new Map(page.answers.details?.map((/** @type {any} */ one) => [one.Node, servicesIn(one.Services)]));
-    return table(page, {
+    const services = new Map(details?.map((/** @type {any} */ one) => [one.Node, servicesIn(one.Services)]));
+    return [blindSpots(states), table(page, {
       caption: "Nodes",
-      rows: page.answers.nodes.map((/** @type {Node} */ node) => ({ ...node })).sort((/** @type {Node} */ one, /** @type {Node} */ other) => count(other) - count(one)), // copies, because a row's text is cached
-      key: (node) => node.Node,
-      text: (node) => `${node.Node} ${node.Address} ${role(node)} ${services.get(node.Node) ?? ""} ${Object.entries(node.Meta ?? {}).join(" ")}`,
+      rows: states.Nodes.map((/** @type {Node} */ node, /** @type {number} */ place) => ({ ...node, place })),
+      key: (node) => node.Name,
+      text: (node) => `${node.Name} ${node.Address} ${role(node)} ${services.get(node.Name) ?? ""} ${Object.entries(meta.get(node.Name) ?? {}).join(" ")}`,
       choices: [{ name: "status", title: "State", of: stateOf }, { name: "role", title: "Role", of: role }],
       none: "No nodes, or your token cannot read any.",
       columns: [
-        { title: "Name", by: (node) => node.Node, cell: (node) => h("a", { href: page.link(["nodes", node.Node]) }, name(node.Node)) },
-        { title: "State", isNumber: false, by: (node) => -count(node), cell: (node) => (stateOf(node) === "unknown" ? state("unknown", "unknown") : checks(failing.get(node.Node) ?? [])) },
+        { title: "Name", by: (node) => node.Name, cell: (node) => h("a", { href: page.link(["nodes", node.Name]) }, name(node.Name)) },
+        { title: "State", isNumber: false, by: (node) => node.place, cell: (node) => [state(toneOf({ State: stateOf(node) }), stateOf(node)), node.Since && [" at ", time(node.Since)], node.Checks.length > 0 && checks(node.Checks)] },
         { title: "Role", by: role, cell: role },
-        ...(services.size ? [{ title: "Services", cell: (/** @type {Node} */ node) => links(page, services.get(node.Node) ?? []) }] : []),
+        ...(services.size ? [{ title: "Services", cell: (/** @type {Node} */ node) => links(page, services.get(node.Name) ?? node.LostServices) }] : []),
         { title: "Address", by: (node) => node.Address, cell: (node) => name(node.Address) },
         { title: "Version", isMinor: true, by: version, cell: (node) => name(version(node)) },
       ],
-    });
+    })];
   },
 };
 

@@ -4,7 +4,7 @@
 import { part } from "../core/api.js";
 import { h } from "../core/dom.js";
 import { facts, lines } from "../core/parts.js";
-import { live, minor } from "../core/reads.js";
+import { live } from "../core/reads.js";
 import { section } from "../core/table.js";
 import { name } from "../core/text.js";
 import { gateway, gatewayRead, hasListeners } from "./gateway.js";
@@ -25,7 +25,7 @@ export function routingReads(page, service) {
   return {
     routing: live(`/v1/mesh/routing/${part(service)}`, { "caller-namespace": page.query.get("caller") }),
     ...versionReads(targetsOf(page.answers.routing)),
-    members: minor(live(`/v1/health/service/${part(service)}`)),
+    members: live(`/v1/health/service/${part(service)}`),
     gateway: isGateway(page) && gatewayRead(service),
   };
 }
@@ -46,6 +46,9 @@ export function routing(page) {
   if (page.answers.members?.[0]?.Service.Kind === "mesh-gateway") return h("p", { class: "none" }, "This gateway has no routes. It relays each connection to the service that its caller names.");
   /** @type {Routing} */
   const { Protocol, ProtocolSources, CallerNamespaces, Ports, Routes, TcpRoutes, Subsets, Policies } = page.answers.routing;
+  const isOwn = (/** @type {Source} */ { Name }) => Name === page.params.name;
+  const hasRules = [...Routes, ...TcpRoutes, ...Subsets].some(({ Sources }) => Sources.length) || [...ProtocolSources, ...Policies.flatMap(({ Sources }) => Sources)].some(isOwn);
+  if (!hasRules && page.answers.members.length === 0) return h("p", { class: "none" }, name(page.params.name), " has no routing rules, and no instance that your token can read.");
   const source = { title: "Source", cell: (/** @type {{Sources: Source[]}} */ { Sources }) => sources(page, Sources) };
   return [
     facts([

@@ -3,10 +3,13 @@
 
 import { h } from "../core/dom.js";
 import { counted, duration, whole } from "../core/format.js";
+import { nodesRead, toneOf } from "../core/health.js";
 import { facts, state, when } from "../core/parts.js";
 import { every, minor } from "../core/reads.js";
 import { caller, may } from "../core/rights.js";
+import { plainTable } from "../core/table.js";
 import { name, visible } from "../core/text.js";
+import { lostQuorum } from "./outages.js";
 
 /** @typedef {import("../core/page.js").Page} Page */
 
@@ -16,25 +19,42 @@ const STATUS = ["none", "alive", "leaving", "left", "failed"]; // indexed by Ser
 /** @type {import("../core/page.js").Screen} */
 export const screen = {
   title: () => "Servers",
-  reads: () => ({
-    raft: every(5, "/v1/operator/autopilot/state"),
+  reads: ({ answers: { states } }) => ({
+    states: nodesRead(),
     members: minor(every(10, "/v1/agent/members")),
-    tls: minor(every(10, "/v1/operator/tls")),
-    joining: minor(every(30, "/v1/operator/join-tokens")),
-    roots: minor(every(30, "/v1/connect/ca/roots")),
-    tokens: caller.self && may("acl") && minor(every(30, "/v1/acl/tokens")),
+    ...(states?.Quorum.HasLeader && {
+      raft: minor(every(5, "/v1/operator/autopilot/state")),
+      tls: minor(every(10, "/v1/operator/tls")),
+      joining: minor(every(30, "/v1/operator/join-tokens")),
+      roots: minor(every(30, "/v1/connect/ca/roots")),
+      tokens: caller.self && may("acl") && minor(every(30, "/v1/acl/tokens")),
+    }),
   }),
-  view: (page) => [raft(page.answers.raft, page.readings.get("raft")?.failure), encryption(page.answers), authority(page.answers.roots), gossip(page.answers), ending(page)],
+  view: (page) => {
+    const { data, failure } = page.readings.get("raft") ?? {};
+    // Only the leader reports server health. Without quorum the read fails, and the last result still shows healthy servers.
+    const servers = data?.Leader && !failure ? raft(data) : fromGossip(page.answers.states, failure);
+    return [servers, encryption(page.answers), authority(page.answers.roots), gossip(page.answers), ending(page)];
+  },
 };
 
-/** @param {any} found @param {import("../core/api.js").Failure | null | undefined} failure the error of the last read */
-function raft({ Healthy, FailureTolerance, Leader, Servers }, failure) {
-  // Only the leader reports server health. Without quorum the read fails, and the last result still shows healthy servers.
-  if (failure || !Leader) {
-    const isLeaderless = !failure || failure.code === "no_leader";
-    const text = isLeaderless ? "no leader: an election is in progress or quorum is lost" : `unknown: ${visible(failure.message)}`;
-    return h("section", null, facts([["Raft", state("failing", text)]]));
-  }
+/** Render the servers without the leader's report. @param {any} states @param {import("../core/api.js").Failure | null | undefined} failure */
+function fromGossip({ Quorum, Nodes }, failure) {
+  if (Quorum.HasLeader && !failure) return h("p", { class: "none", "aria-busy": "true" }, "Loading…");
+  /** @type {import("../core/health.js").NodeState[]} */
+  const servers = Nodes.filter((/** @type {any} */ node) => node.Role === "server");
+  return [
+    h("section", { class: "verdict" }, lostQuorum(Quorum) || h("p", null, state("unknown", "Raft is unknown: "), visible(failure?.message ?? ""))),
+    plainTable("Servers", servers, [
+      { title: "Server", cell: (node) => h("strong", null, name(node.Name)) },
+      { title: "Gossip", cell: (node) => (node.IsDown ? state(toneOf(node), node.State === "left" ? "left" : "down") : state("unknown", "responds")) },
+      { title: "Address", cell: (node) => name(node.Address) },
+    ]),
+  ];
+}
+
+/** @param {any} found */
+function raft({ Healthy, FailureTolerance, Leader, Servers }) {
   const servers = /** @type {any[]} */ (Object.values(Servers)).sort((one, other) => one.Name.localeCompare(other.Name));
   const down = servers.filter((server) => server.NodeStatus === "failed").map((server) => `${visible(server.Name)} is down`);
   const last = Math.max(...servers.map(({ LastIndex }) => LastIndex));
@@ -105,13 +125,13 @@ function authority(roots) {
 function gossip({ members }) {
   if (!members) return null;
   const counts = STATUS.map((status, at) => [status, members.filter((/** @type {any} */ one) => one.Status === at)]).filter(([, found]) => found.length);
-  const failed = members.filter((/** @type {any} */ one) => one.Status === 4);
+  const named = (/** @type {string} */ status) => members.filter((/** @type {any} */ one) => STATUS[one.Status] === status).map((/** @type {any} */ one) => one.Name);
   return h(
     "section",
     null,
     h("h2", null, "Gossip"),
     facts(counts.map(([status, found]) => [`Members ${status}`, whole(found.length)])),
-    failed.length > 0 && h("p", null, "Failed: ", failed.map((/** @type {any} */ one, /** @type {number} */ at) => [at > 0 && ", ", name(one.Name)])),
+    Object.entries({ Failed: named("failed"), Left: named("left") }).map(([title, names]) => names.length > 0 && h("p", null, `${title}: `, name(names.join(", ")))),
   );
 }
 

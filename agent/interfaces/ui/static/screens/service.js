@@ -4,7 +4,8 @@
 import { part } from "../core/api.js";
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
-import { clusterOf, isHostsFault, isTcp, isUser, stopsOf, troubles } from "../core/judge.js";
+import { byName, hasProblem, healthRead, isTcp } from "../core/health.js";
+import { clusterOf, isUser } from "../core/names.js";
 import { facts, state, tabs, time } from "../core/parts.js";
 import { every, live, minor } from "../core/reads.js";
 import { settings } from "../core/settings.js";
@@ -16,6 +17,7 @@ import { hour } from "./hour.js";
 import { instances } from "./instances.js";
 import { learnedRoutes } from "./learned.js";
 import { egressRead, neighbours } from "./neighbours.js";
+import { blindSpots, nodeReport } from "./outages.js";
 import { routing, routingReads } from "./routing.js";
 import { user, userReads } from "./user.js";
 import { describe, historyRead, stopped, suspectHosts } from "./verdict.js";
@@ -27,14 +29,13 @@ const TABS = { topology: "Overview", instances: "Instances", routing: "Routing" 
 /** @type {Record<string, (page: Page, service: string) => Record<string, import("../core/reads.js").Read | false>>} */
 const READS = {
   topology: (page, service) => ({
-    overview: live("/v1/mesh/overview"),
-    traffic: every(10, "/v1/mesh/traffic"),
+    health: healthRead(),
     egress: egressRead(service),
     canaries: canariesRead(),
     ...historyRead(service),
     gateway: hasListeners(stateOf(page, service)?.Kind) && gatewayRead(service),
   }),
-  instances: (_, service) => ({ instances: live(`/v1/health/service/${part(service)}`), traffic: minor(every(10, "/v1/mesh/traffic")) }),
+  instances: (_, service) => ({ instances: live(`/v1/health/service/${part(service)}`), sidecars: minor(every(10, `/v1/catalog/connect/${part(service)}`)), traffic: minor(every(10, "/v1/mesh/traffic")) }),
   routing: routingReads,
 };
 
@@ -60,23 +61,38 @@ export const screen = {
 
 /** Return a service's row of the overview. @param {Page} page @param {string} service */
 function stateOf(page, service) {
-  return page.answers.overview?.Services.find((/** @type {any} */ one) => one.Name === service);
+  return byName(page.answers.health?.Overview?.Services)(service);
+}
+
+/** Render the reports about a service's problems, in the order of the start screen. @param {Page} page @param {string} service */
+function problemsOf(page, service) {
+  const { Services, Nodes, Quorum, Traffic: traffic } = page.answers.health;
+  const judged = byName(Services)(service);
+  const { Services: onHosts = [], Affected = [] } = traffic?.SuspectHosts ?? {};
+  const nodes = Nodes.filter((/** @type {any} */ node) => node.Name === judged?.LeftWith || (service === "consul" && node.Role === "server"));
+  const stops = traffic?.Stopped.filter((/** @type {any} */ { Source, Destination }) => Source === service || Destination === service) ?? [];
+  return [
+    ...nodes.map((/** @type {any} */ node) => nodeReport(page, node, Quorum)),
+    [...onHosts, ...Affected].includes(service) && suspectHosts(page, traffic.SuspectHosts),
+    hasProblem(judged) && !nodes.length && (judged.HasFault || !stops.length) && describe(page, judged),
+    stops.length > 0 && stopped(stops),
+  ].filter(Boolean);
 }
 
 /** @param {Page} page @param {string} service */
 function overview(page, service) {
-  const { overview, traffic, [`history ${service}`]: history } = page.answers;
+  const { health, [`history ${service}`]: history } = page.answers;
+  const { Overview, Traffic: traffic } = health;
   const known = stateOf(page, service);
+  const problems = problemsOf(page, service);
+  if (!Overview || !traffic) return [blindSpots(health), h("section", { class: "verdict" }, problems)];
   const calls = traffic.Edges.filter((/** @type {any} */ call) => call.Source === service || call.Destination === service);
-  const found = troubles(overview.Services, traffic);
   const own = traffic.Services.filter((/** @type {any} */ one) => one.Name === service);
   const [inbound, tcp] = [total(own), own.find(isTcp)];
-  const trouble = found.find((one) => one.service === service);
-  const stops = stopsOf(traffic, service);
-  const problems = [isHostsFault(traffic, service) && suspectHosts(page, traffic.SuspectHosts), trouble && describe(page, trouble), stops.length > 0 && stopped(stops)];
-  if (!known && !calls.length) return h("p", { class: "none" }, "Service ", name(service), " does not exist, or your token cannot read it.");
+  if (!known && !calls.length && !problems.length) return h("p", { class: "none" }, "Service ", name(service), " does not exist, or your token cannot read it.");
+  const summary = [problems.length ? h("section", { class: "verdict" }, problems) : h("p", null, untroubled(page, service, byName(health.Services)(service))), blindSpots(health)];
   return [
-    problems.some(Boolean) ? h("section", { class: "verdict" }, problems) : h("p", null, untroubled(page, service)),
+    summary,
     gatewayProblems(page, service),
     facts([
       ["Instances", known && whole(known.Instances)],
@@ -90,18 +106,19 @@ function overview(page, service) {
       ["Links", settings.dashboards.service && h("a", { href: dashboard(page, service), rel: "noopener noreferrer" }, "Dashboard")],
     ]),
     canarySteps(page, service),
-    known?.Kind === "mesh-gateway" ? h("p", { class: "none" }, "This gateway relays encrypted connections. They count for the called services.") : neighbours(page, calls, found, service),
+    known?.Kind === "mesh-gateway" ? h("p", { class: "none" }, "This gateway relays encrypted connections. They count for the called services.") : neighbours(page, calls, service),
     learnedRoutes(page, service),
     history && hour(history, traffic.At, own.length > 0 && own.every(isTcp), inbound),
   ];
 }
 
-/** Render the state of a service in which no problem is visible. @param {Page} page @param {string} service */
-function untroubled(page, service) {
+/** Render the state of a service in which no problem is visible. @param {Page} page @param {string} service @param {import("../core/health.js").ServiceHealth | undefined} judged */
+function untroubled(page, service, judged) {
   const isKnown = Boolean(stateOf(page, service));
   if (!isKnown && clusterOf(service)) return state("unknown", ["In the ", name(clusterOf(service))]);
-  if (page.isPartial("overview")) return state("unknown", isKnown ? "No problem in the instances that your token can read" : "Your token can read no instance");
-  return isKnown ? state("well", "Healthy") : state("unknown", "Not registered in this datacenter");
+  if (page.isPartial("health")) return state("unknown", isKnown ? "No problem in the instances that your token can read" : "Your token can read no instance");
+  if (!isKnown) return state("unknown", "Not registered in this datacenter");
+  return judged?.State === "healthy" ? state("well", "Healthy") : state("unknown", "Unknown");
 }
 
 /** Render the link to the service's external dashboard, if one is configured. @param {Page} page @param {string} service */

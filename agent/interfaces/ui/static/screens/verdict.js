@@ -3,20 +3,22 @@
 
 import { h } from "../core/dom.js";
 import { counted, duration, rate, whole } from "../core/format.js";
-import { clusterOf, downServer, failingSince, isHostsFault, isTcp, ofCalls, rank } from "../core/judge.js";
+import { byName, hasProblem, isTcp, toneOf } from "../core/health.js";
+import { clusterOf } from "../core/names.js";
 import { minute, state, time, when } from "../core/parts.js";
 import { every, minor } from "../core/reads.js";
 import { name } from "../core/text.js";
 import { failingRoutes, routesRead } from "./learned.js";
 import { share } from "./calls.js";
+import { list, lostQuorum, nodeReport, serviceLink, unread } from "./outages.js";
 
 /** @typedef {import("../core/dom.js").Content} Content */
 /** @typedef {import("../core/page.js").Page} Page */
-/** @typedef {import("../core/judge.js").Trouble} Trouble */
-/** @typedef {import("../core/judge.js").Call} Call */
+/** @typedef {import("../core/health.js").ServiceHealth} ServiceHealth */
+/** @typedef {{Type: string, Name: string}} Cause */
+/** @typedef {import("../core/health.js").Call} Call */
 
 const SHOWN = 4;
-const NAMES = 4;
 const HISTORY_S = 30;
 /** @type {Record<string, string>} */
 const SYMPTOMS = { slow: " is slow", silent: " keeps its callers waiting", rejecting: " rejects calls", failing: " is failing", down: " has no healthy instance" };
@@ -26,40 +28,41 @@ export function historyRead(service) {
   return { [`history ${service}`]: minor(every(HISTORY_S, "/v1/mesh/history", { service })), ...routesRead(service) };
 }
 
-/** Declare the reads that `verdict` needs for these problems. @param {Trouble[]} troubles @returns {ReturnType<typeof historyRead>} */
-export function verdictReads(troubles) {
-  return Object.assign({}, ...shownOf(troubles).filter((trouble) => trouble.suspect || hasFailingCalls(trouble)).map((one) => historyRead(one.service)));
+/** Declare the reads that `verdict` needs for the first causes. @param {any} health @returns {ReturnType<typeof historyRead>} */
+export function verdictReads(health) {
+  const [totals, suspects] = [byName(health?.Traffic?.Services), byName(health?.Traffic?.Suspects, "Service")];
+  /** @type {Cause[]} */
+  const causes = health?.Causes.slice(0, SHOWN) ?? [];
+  return Object.assign({}, ...causes.filter(({ Type, Name }) => Type === "service" && (suspects(Name) || hasProblem(totals(Name)))).map(({ Name }) => historyRead(Name)));
 }
 
-/** @param {Trouble[]} troubles */
-function shownOf(troubles) {
-  const begins = troubles.filter((trouble) => trouble.begins);
-  return (begins.length ? begins : troubles).slice(0, SHOWN);
-}
-
-/** @param {Trouble} trouble */
-function hasFailingCalls({ calls }) {
-  return rank(ofCalls(calls)) < 2;
-}
-
-/** @param {Page} page @param {Trouble[]} troubles @param {Record<string, any>} answers @returns {Content} */
-export function verdict(page, troubles, { overview, traffic }) {
+/** @param {Page} page @returns {Content} */
+export function verdict(page) {
+  const { State, Causes, Services, Nodes, Quorum, Unknown, Overview: overview, Traffic: traffic } = page.answers.health;
   const refused = deniedPairs(traffic?.Edges ?? []);
-  const own = troubles.filter(({ service }) => !isHostsFault(traffic, service));
-  const shown = shownOf(own);
-  const affected = new Set(shown.flatMap((trouble) => trouble.affected));
-  const rest = own.filter((trouble) => !shown.includes(trouble) && (trouble.begins || !affected.has(trouble.service))).length;
+  const [service, node] = [byName(Services), byName(Nodes)];
+  /** @type {Record<string, (name: string) => Content>} */
+  const reports = {
+    quorum: () => lostQuorum(Quorum),
+    node: (one) => nodeReport(page, node(one), Quorum),
+    hosts: () => suspectHosts(page, traffic.SuspectHosts),
+    service: (one) => describe(page, service(one)),
+  };
+  const others = (/** @type {string} */ type) => Causes.slice(SHOWN).filter((/** @type {Cause} */ { Type }) => Type === type).length;
+  const left = Nodes.filter((/** @type {any} */ one) => one.State === "left" && !one.LostServices.length).map((/** @type {any} */ one) => one.Name);
+  const isCalm = !Causes.length && !refused.length && !traffic?.Stopped.length;
   return h(
     "section",
     { class: "verdict", "aria-label": "Health summary" },
-    traffic?.SuspectHosts && suspectHosts(page, traffic.SuspectHosts),
     traffic?.Unexplained && h("p", null, state("warning", "No suspect: "), name(traffic.Unexplained), "."),
-    !troubles.length && !refused.length && !traffic?.Unexplained && !traffic?.SuspectHosts && !traffic?.Stopped?.length && h("p", { class: "well" }, page.isPartial("overview") ? state("unknown", partlyRead(overview)) : state("well", allWell(overview, traffic))),
-    shown.map((trouble) => describe(page, trouble)),
-    rest > 0 && h("p", null, h("a", { href: page.link(["services"]) }, `${counted(rest, "other service")} with problems`)),
+    isCalm && State === "healthy" && !page.failing.length && h("p", { class: "well" }, state("well", allWell(overview, traffic))),
+    isCalm && State === "unknown" && !Unknown.length && h("p", { class: "well" }, state("unknown", partlyRead(overview))),
+    Causes.slice(0, SHOWN).map((/** @type {Cause} */ { Type, Name }) => reports[Type](Name)),
+    ["service", "node"].map((type) => others(type) > 0 && h("p", null, h("a", { href: page.link([`${type}s`]) }, `${counted(others(type), `other ${type}`)} with problems`))),
     refused.length > 0 && refusals(page, refused),
-    traffic?.Stopped?.length > 0 && stopped(traffic.Stopped),
-    traffic?.Missing.length > 0 && h("p", { class: "quiet" }, "Traffic metrics are missing from ", list(traffic.Missing, (node) => h("a", { href: page.link(["nodes", node]) }, name(node))), ", which did not respond."),
+    traffic?.Stopped.length > 0 && stopped(traffic.Stopped),
+    unread(Unknown),
+    left.length > 0 && h("p", { class: "quiet" }, "Left the cluster: ", list(left, (one) => h("a", { href: page.link(["nodes", one]) }, name(one))), "."),
   );
 }
 
@@ -71,11 +74,11 @@ export function suspectHosts(page, { Nodes, Text, Since, Services, Affected }) {
     { key: "suspect hosts", class: "failing" },
     h("h2", null, state("failing", Nodes.length > 1 ? "The link between " : "The host "), nodes, " is degraded"),
     h("p", null, h("strong", null, "Likely root cause: "), Text, Since && [", since about ", minute(Since)], "."),
-    h("p", null, "Affected services: ", list([...Services, ...Affected], (service) => h("a", { href: page.link(["services", service]) }, name(service))), "."),
+    h("p", null, "Affected services: ", list([...Services, ...Affected], (service) => serviceLink(page, service)), "."),
   );
 }
 
-/** @param {import("../core/judge.js").Stop[]} edges */
+/** @param {import("../core/health.js").Stop[]} edges */
 export function stopped(edges) {
   return h(
     "article",
@@ -99,32 +102,41 @@ function allWell(overview, traffic) {
   return `${services} on ${counted(overview.Nodes, "node")}.${calls ? ` Traffic: ${rate(calls)}.` : ""}`;
 }
 
-/** Describe one problem in sentences. @param {Page} page @param {Trouble} trouble */
-export function describe(page, trouble) {
-  const { service, tone, calls, why, since, begins, affected, beyond, denied, isUnregistered, suspect } = trouble;
-  const link = (/** @type {string} */ one) => h("a", { href: page.link(["services", one]) }, name(one));
+/**
+ * Return the first minute of the current failure. `isExact` is false unless a healthy minute precedes it, because the
+ * history covers one hour, and an agent that restarts loses its part.
+ * @param {{At: string, State: string, Requests: number | null}[]} minutes oldest first
+ */
+function failingSince(minutes) {
+  const used = minutes.filter((minute) => minute.Requests);
+  const last = used.findLastIndex(hasProblem);
+  if (last < 0 || last < used.length - 2) return null; // the history does not have the failure yet
+  const healthy = used.slice(0, last).findLastIndex((minute) => !hasProblem(minute));
+  return { at: used[healthy + 1].At, isExact: healthy >= 0 };
+}
+
+/** Describe one service's problem in sentences. @param {Page} page @param {ServiceHealth} judged */
+export function describe(page, judged) {
+  const { Name: service, Role: role, Affected: affected, CausedBy: beyond, DeniedBy: denied } = judged;
+  const { Overview: overview, Traffic: traffic } = page.answers.health;
+  const tone = toneOf(judged);
+  const { Why: why, Since: since } = byName(overview?.Services)(service) ?? {};
+  const own = traffic?.Services.filter((/** @type {any} */ row) => row.Name.toLowerCase() === service.toLowerCase()) ?? [];
+  const calls = own.find(hasProblem) ?? own[0]; // there is a row for each protocol
+  const suspect = byName(traffic?.Suspects, "Service")(service);
+  const deniedRequests = byName(traffic?.DeniedRequests.filter((/** @type {any} */ row) => row.Severity !== "hint"), "Service")(service);
+  const link = (/** @type {string} */ one) => serviceLink(page, one);
   const callers = affected.length > 0 && ["Affected callers: ", list(affected, link), ". "];
-  const isPartial = page.isPartial("overview");
-  const health = page.answers.overview.Services.find((/** @type {any} */ row) => row.Name === service);
-  const server = downServer(health);
-  if (server) {
-    return h(
-      "article",
-      { key: service, class: tone },
-      h("h2", null, state(tone, h("a", { href: page.link(["nodes", server]) }, name(server))), " is down"),
-      h("p", null, "Start the agent on this server, or replace the server. ", h("a", { href: page.link(["services", service, "instances"]) }, `Healthy servers: ${health.Passing} of ${health.Instances}`), "."),
-    );
-  }
-  if (trouble.deniedRequests) {
+  if (deniedRequests) {
     return h(
       "article",
       { key: service, class: tone },
       h("h2", null, state(tone, link(service)), " is denied by its agent"),
-      h("p", null, h("strong", null, "Cause: "), name(trouble.deniedRequests.Text), "."),
-      h("p", null, h("strong", null, "Fix: "), name(trouble.deniedRequests.Fix), ". ", callers),
+      h("p", null, h("strong", null, "Cause: "), name(deniedRequests.Text), "."),
+      h("p", null, h("strong", null, "Fix: "), name(deniedRequests.Fix), ". ", callers),
     );
   }
-  if (isUnregistered && !isPartial) {
+  if (role === "unregistered") {
     return h(
       "article",
       { key: service, class: tone },
@@ -132,31 +144,34 @@ export function describe(page, trouble) {
       h("p", null, "Register it, or correct the name in its callers’ upstreams. If it is external, check it there. ", callers),
     );
   }
-  const isFailing = hasFailingCalls(trouble);
+  const isFailing = hasProblem(calls);
   const start = isFailing && !suspect && failingSince(page.answers[`history ${service}`]?.Minutes ?? []);
-  const fails = isFailing && calls && ` is failing ${share(calls.Failed, calls.Requests)} of its ${isTcp(calls) ? "connections" : "requests"} (${whole(calls.Failed)} of ${whole(calls.Requests)} in the last minute)`;
+  const fails = isFailing && calls && ` ${judged.IsRecovering ? "has failed" : "is failing"} ${share(calls.Failed, calls.Requests)} of its ${isTcp(calls) ? "connections" : "requests"} (${whole(calls.Failed)} of ${whole(calls.Requests)} in the last minute)`;
   return h(
     "article",
     { key: service, class: tone },
     h("h2", null, state(tone, link(service)), fails || SYMPTOMS[suspect?.Kind ?? ""] || (affected.length > 0 && !why ? " is failing for some callers" : tone === "failing" ? " is unhealthy" : " is degraded")),
-    suspect && evidence(suspect, suspect === page.answers.traffic.Suspects[0] && !page.answers.traffic.SuspectHosts, link),
+    suspect && evidence(suspect, suspect === traffic.Suspects[0] && !traffic.SuspectHosts, link),
     why && h("p", null, since ? ["Unhealthy since ", time(since), " (", when(since), "): "] : "Health: ", name(why)),
+    !(fails || suspect || why || calls?.Why || calls?.Stalled || beyond.length) && judged.Why && h("p", null, name(judged.Why)),
     calls?.Why && h("p", null, "Failing instances: ", name(calls.Why)),
     (isFailing || suspect) && failingRoutes(page, service, suspect?.Kind === "slow"),
     calls?.Stalled ? h("p", null, `${counted(calls.Stalled, "request hangs", "requests hang")}, for up to ${duration(calls.StalledS ?? 0)}.`) : null,
     h(
       "p",
       null,
-      start && ["Failing since ", minute(start.at), start.isExact ? ". " : " or earlier. "],
+      judged.IsRecovering && "Its latest calls succeed. ",
+      start && !judged.IsRecovering && ["Failing since ", minute(start.at), start.isExact ? ". " : " or earlier. "],
       clusterOf(service) && affected.length > 0 && ["It is in the ", name(clusterOf(service)), ". ", h("a", { href: page.link(["explain"], { source: affected[0], destination: service }) }, "Find the hop that fails"), ". "],
-      begins ? (isFailing && !suspect && !isPartial && !clusterOf(service) && !isHostsFault(page.answers.traffic, service) ? "Its own calls do not explain this. " : "") : beyond.length > denied.length && ["Caused by its calls to ", list(beyond, link), ". "],
+      role === "cause" && isFailing && !suspect && !clusterOf(service) && "Its own calls do not explain this. ",
+      beyond.length > denied.length && ["Caused by its calls to ", list(beyond, link), ". "],
       denied.length > 0 && ["Its calls to ", list(denied, link), " are denied. ", allowCommand(service, denied[0])],
       callers,
     ),
   );
 }
 
-/** @param {import("../core/judge.js").Suspect} suspect @param {boolean} isFirst @param {(name: string) => Content} link @returns {Content} */
+/** @param {import("../core/health.js").Suspect} suspect @param {boolean} isFirst @param {(name: string) => Content} link @returns {Content} */
 function evidence({ Text, Since, Where, Path, Changes, Doubts }, isFirst, link) {
   return [
     h("p", null, h("strong", null, isFirst ? "Likely root cause: " : "Also a suspect: "), Text, Since && [", since about ", minute(Since)], ". ", Where && ["Only at ", name(Where), "."]),
@@ -198,13 +213,4 @@ function refusals(page, calls) {
     h("ul", null, calls.slice(0, SHOWN).map(one)),
     calls.length > SHOWN && h("p", null, `and ${calls.length - SHOWN} more: see the table, sorted by “Denied”.`),
   );
-}
-
-/**
- * Render the first few names, in alphabetical order, and the number of remaining ones.
- * @param {string[]} names @param {(name: string) => Content} link @returns {Content}
- */
-function list(names, link) {
-  const shown = names.slice(0, NAMES).sort().map((one, place) => [place ? ", " : "", link(one)]);
-  return names.length > NAMES ? [shown, ` and ${names.length - NAMES} more`] : shown;
 }

@@ -4,7 +4,6 @@
 import { part } from "../core/api.js";
 import { h } from "../core/dom.js";
 import { duration, rate } from "../core/format.js";
-import { ofCalls, rank } from "../core/judge.js";
 import { state } from "../core/parts.js";
 import { every, minor } from "../core/reads.js";
 import { plainTable } from "../core/table.js";
@@ -18,6 +17,7 @@ import { share } from "./calls.js";
 
 const SAMPLE_S = 10;
 const WINDOW_MS = 65_000; // a minute, and the time that its samples take
+const FRESH_MS = 1000; // an older result may be from before a change
 const SERVICES_MAX = 4; // each read queries every agent
 
 /** Return the services of the targets `[subset.][namespace/]name`, except remote ones. @param {string[]} targets */
@@ -64,13 +64,20 @@ export function increases(samples) {
   return found;
 }
 
-/** Add the latest result of a read to its samples, and return those of the last minute. @param {Page} page @param {string} service */
+/**
+ * Add the latest result of a read to its samples, and return those of the last minute. They begin anew when the routes or
+ * the measured targets change, because a target that was absent would get a share of another period.
+ * @param {Page} page @param {string} service
+ */
 function samplesOf(page, service) {
   const { at, data } = page.readings.get(`targets ${service}`) ?? {};
-  /** @type {Sample[]} */
-  const samples = page.state[`samples ${service}`] ?? [];
-  if (at && at.getTime() !== samples.at(-1)?.at) samples.push({ ...data, at: at.getTime() });
-  return (page.state[`samples ${service}`] = samples.filter((sample) => sample.at > Date.now() - WINDOW_MS));
+  const targets = new Set(data?.Targets.map((/** @type {Report} */ report) => withoutPort(report.Target).toLowerCase()));
+  const layout = JSON.stringify([page.answers.routing.Routes.map((/** @type {any} */ route) => route.Destinations), [...targets].sort()]);
+  /** @type {{layout: string, since: number, samples: Sample[]}} */
+  let series = page.state[`samples ${service}`];
+  if (series?.layout !== layout) series = page.state[`samples ${service}`] = { layout, since: Date.now() - FRESH_MS, samples: [] };
+  if (at && at.getTime() >= series.since && at.getTime() !== series.samples.at(-1)?.at) series.samples.push({ ...data, at: at.getTime() });
+  return (series.samples = series.samples.filter((sample) => sample.at > Date.now() - WINDOW_MS));
 }
 
 /** @param {Page} page @param {string[]} targets the targets of the service's routes @returns {import("../core/dom.js").Content} */
@@ -105,7 +112,7 @@ export function versions(page, targets) {
 }
 
 /** @param {Increase} calls */
-function errors(calls) {
-  const [tone, text] = [ofCalls(calls), share(calls.Failed, calls.Requests)];
-  return rank(tone) < 2 ? state(tone, text) : text;
+function errors({ Failed, Requests }) {
+  const text = share(Failed, Requests);
+  return Failed ? state(Failed < Requests ? "warning" : "failing", text) : text;
 }
