@@ -243,6 +243,9 @@ MEMBERS_FAILED = _MEMBERS.kind(
     "members-failed", "Members have failed. It is a failure if services are down with them.", "warning", "failure"
 )
 
+_LEFT = Check(group="cluster", notifies="if strict")
+HOST_LEFT = _LEFT.kind("host-left", "A host has left within the hour, with the last instance of a service.", "warning")
+
 _VERSIONS = Check(group="cluster", name="versions", is_advice=True, notifies="if strict")
 VERSIONS_OK = _VERSIONS.passed("versions-ok")
 MIXED_VERSIONS = _VERSIONS.kind("mixed-versions", "The agents run different versions.", "warning")

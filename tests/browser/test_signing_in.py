@@ -140,7 +140,7 @@ def test_a_page_gives_no_verdict_on_what_its_token_cannot_read(browser, closed):
 def test_a_user_is_not_remote(browser, closed):
     with browser.visit(closed.url) as visit:
         visit.open("signin")
-        assert visit.call("core/judge.js", "clusterOf", "user:sso/ann@shop.test") == ""
+        assert visit.call("core/names.js", "clusterOf", "user:sso/ann@shop.test") == ""
 
 
 def test_a_token_for_one_service_edits_only_that_services_entries(browser, closed):

@@ -29,6 +29,7 @@ OF_THEIR_OWN = (  # what they ask is no permission: that there is no first token
 )  # fmt: skip
 
 UNLIKE = (  # two answers never are equal, or always while there is no traffic
+    "/v1/mesh/health", "/v1/mesh/nodes",
     "/v1/mesh/overview", "/v1/mesh/traffic", "/v1/mesh/history", "/v1/mesh/tap", "/v1/mesh/egress",
     "/v1/internal/ui/exported-services", "/v1/imported-services",  # need a peer; the peering API's test checks them
     "/v1/mesh/canaries",  # needs a canary, which a team could read in /v1/resources; it has its own test

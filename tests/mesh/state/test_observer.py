@@ -83,6 +83,7 @@ def test_each_step_of_a_canary_is_a_change_of_its_service(server):
         ("entry", "canary of api", "rolled back: 0 % to v2, 100 % to v1 (v2 failed)")
     ]
     assert [change.service for change in server.told] == ["api", "api"]
+    assert [concerns(change, name) for change in server.told for name in ("api", "pay")] == [True, False] * 2
 
 
 def test_a_failing_check_reports_its_reason_and_a_service_its_failure_time(server):

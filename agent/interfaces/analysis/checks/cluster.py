@@ -9,6 +9,7 @@ import msgspec
 from msgspec.structs import replace
 
 from agent.cluster.gossip.servers import SERVER_ROLE
+from agent.interfaces.analysis.node_states import Nodes
 from agent.interfaces.analysis.traffic_metrics import Traffic
 from agent.system.compile_advice import GAIN
 from mesh.causes import Cause
@@ -446,6 +447,15 @@ def check_members(members: Sequence[Member]) -> Iterator[Finding]:
         yield Finding.of(kinds.MIXED_VERSIONS, text, "upgrade the older agents, servers first")
     else:
         yield Finding.of(kinds.VERSIONS_OK, "".join(versions))
+
+
+def check_left_hosts(nodes: Nodes) -> Iterator[Finding]:
+    """Report the hosts whose agent has left the cluster, and has taken the last instance of a service along."""
+    for node in nodes.nodes:
+        if node.lost_services:
+            text = f"it has left the cluster, with the last instances of: {list_names(node.lost_services)}"
+            fix = f"start the agent on {node.name}; if it has left for good: mesh force-leave -prune {node.name}"
+            yield Finding.of(kinds.HOST_LEFT, text, fix, node_ref(node.name), *service_refs(node.lost_services))
 
 
 def _wrong_clock(member: Member) -> str:

@@ -12,23 +12,13 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.interfaces.analysis.checks.callers import KnownCallers, matched_by_name
-from agent.interfaces.analysis.checks.envoy import envoy_notes, has_conditions, may_have_envoy
-from agent.interfaces.analysis.checks.ext_authz import (
-    ProviderInputs,
-    asks_provider,
-    unasked_providers,
-    unusable_providers,
-)
 from agent.interfaces.analysis.checks.external_rules import external_effects
 from agent.interfaces.analysis.checks.generated_services import widened_originals
-from agent.interfaces.analysis.checks.host_owners import host_conflicts
 from agent.interfaces.analysis.checks.ignored_settings import ignored_settings
 from agent.interfaces.analysis.checks.intention_advice import add_source
 from agent.interfaces.analysis.checks.login import has_login_claims, may_need_login, unusable_logins
 from agent.interfaces.analysis.checks.pod_identities import check_pod_identities
 from agent.interfaces.analysis.checks.stored_resources import check_stored
-from agent.interfaces.analysis.checks.tcp_services import is_relayed, settings_without_http
-from agent.interfaces.analysis.checks.telemetry import selects_providers, unusable_collectors
 from agent.interfaces.analysis.located import Located
 from agent.interfaces.analysis.workloads import MemberTags, Workload, Workloads
 from mesh.authz.dry_run import replace_intentions
@@ -66,6 +56,16 @@ from mesh.state.validation import intentions_of
 from mesh.traffic.effective import Entries, may_carry_http
 from mesh.traffic.fields import Table
 from mesh.traffic.graph import by_name
+lazy from agent.interfaces.analysis.checks.envoy import envoy_notes, has_conditions, may_have_envoy
+lazy from agent.interfaces.analysis.checks.ext_authz import (
+    ProviderInputs,
+    asks_provider,
+    unasked_providers,
+    unusable_providers,
+)
+lazy from agent.interfaces.analysis.checks.host_owners import host_conflicts
+lazy from agent.interfaces.analysis.checks.tcp_services import is_relayed, settings_without_http
+lazy from agent.interfaces.analysis.checks.telemetry import selects_providers, unusable_collectors
 
 DEFAULTS_KINDS = ("service-defaults", *GENERAL_KINDS)  # the config entries that declare protocols
 _OTHER_KINDS = ("rate-limit", "api-gateway")  # they have notices, and `stored_entries` does not read them

@@ -41,11 +41,13 @@ from agent.interfaces.analysis.examination.blocked_ports import check_server_por
 from agent.interfaces.analysis.examination.isolation import check_isolation
 from agent.interfaces.analysis.examination.pod_network import check_pod_network
 from agent.interfaces.analysis.examination.queries import AgentQueries
+from agent.interfaces.analysis.node_states import Nodes
 from agent.interfaces.analysis.traffic_metrics import EdgeRow, Traffic
 from agent.system.net.addresses import split_address
 from mesh.acl.host_tokens import SHARED_POLICY
 from mesh.findings import kinds
 from mesh.findings.finding import Finding
+from mesh.gossip.members import STATUS_NUMBERS
 from mesh.kubernetes.outsiders.reporting import FINDINGS_KEY
 from mesh.model.host_workloads import KIND_KEY, SUPERSEDED_KEY, WorkloadList
 from mesh.model.internal_errors import InternalErrors
@@ -174,6 +176,9 @@ def _check_with_leader(
     queries: AgentQueries, own: cluster.AgentSelf | None, members: tuple[cluster.Member, ...]
 ) -> Iterator[Finding]:
     yield from _check_servers(queries)
+    has_left = any(member.status == STATUS_NUMBERS["left"] for member in members)
+    if has_left and (nodes := queries.optional("/v1/mesh/nodes", Nodes)):
+        yield from cluster.check_left_hosts(nodes)
     yield from _check_remote_clusters(queries)
     yield from _check_replication(queries, members)
     yield from _check_access(queries, own)

@@ -23,7 +23,6 @@ from agent.interfaces.analysis.failing_instances import (
     slow_instances,
     summarize,
 )
-from agent.interfaces.analysis.removed_services import is_idle, without_removed
 from agent.interfaces.analysis.suspects import (
     AFFECTED_MAX,
     StoppedCalls,
@@ -34,6 +33,7 @@ from agent.interfaces.analysis.suspects import (
     describe_suspect,
     describe_unexplained,
 )
+from agent.interfaces.analysis.traffic_metrics import State, state_of_calls
 from agent.interfaces.api.common.endpoints import Endpoints, route
 from agent.interfaces.api.common.json_forms import rfc3339
 from agent.interfaces.api.query_descriptions import NUMBER
@@ -61,6 +61,7 @@ from mesh.traffic_metrics.report import (
 )
 from mesh.traffic_metrics.suspects import Ranking, rank
 from mesh.traffic_metrics.trends import estimate_ms
+lazy from agent.interfaces.analysis.removed_services import is_idle, without_removed
 
 WINDOW_S_DEFAULT = 60
 WINDOW_S_MIN = 10
@@ -77,6 +78,7 @@ class Golden(TypedDict):
     """The golden signals of HTTP requests or TCP connections. `Failed`, `ClientErrors` and `Denied` do not overlap."""
 
     Protocol: str
+    State: Annotated[State, "The state by the error rate; `unknown` without traffic"]
     Rate: Annotated[float, "Requests per second"]
     Requests: Annotated[int, "The number of requests, or connections for TCP"]
     Failed: Annotated[int, "The number that failed"]
@@ -206,6 +208,7 @@ class Minute(TypedDict):
     """The traffic metrics for the minute that starts at `At`. All its numbers are null if it has no data."""
 
     At: Annotated[str, "The start of the minute"]
+    State: Annotated[State, "The state by the error rate; `unknown` without requests"]
     Requests: Annotated[int | None, "The number of requests, or connections for TCP"]
     Failed: Annotated[int | None, "The number that failed"]
     Denied: Annotated[int | None, "The number denied by intentions"]
@@ -264,7 +267,7 @@ class TrafficMetricsApi(Endpoints):
         parameters=WINDOW,
         answer=Traffic,
     )
-    async def _traffic(self, request: ApiRequest) -> ApiResponse:
+    async def traffic(self, request: ApiRequest) -> ApiResponse:
         """Return the traffic metrics. Requests with the same permissions and query share a response for SHARED_S."""
         key, now = (id(request.rights), request.params.encoded()), trio.current_time()
         recent = self._recent.get(key)
@@ -428,8 +431,10 @@ def window_of(request: ApiRequest) -> int:
 
 
 def _minute(minute: int, counts: Counts | None, *, is_partial: bool) -> Minute:
+    failed = counts.failed_at_either_end if counts else 0
     row: Minute = {
         "At": rfc3339(minute * 60.0),
+        "State": state_of_calls(max(counts.requests, failed) if counts else 0, failed),
         "Requests": None if counts is None else max(counts.requests, counts.denied, counts.failed_at_either_end),
         "Failed": None if counts is None else counts.failed_at_either_end,
         "Denied": None if counts is None else counts.denied,
@@ -534,6 +539,7 @@ def golden_metrics(edge: EdgeMetrics) -> Golden:
     median, p99, is_bound = _percentiles(counts.latencies)
     row: Golden = {
         "Protocol": edge.protocol,
+        "State": state_of_calls(counts.requests, counts.failed, is_active=not is_idle(edge)),
         "Rate": round(edge.rate, 3),
         "Requests": counts.requests,
         "Failed": counts.failed,

@@ -106,6 +106,7 @@ function view() {
         h("div", { class: "title" }, h("h1", null, title), freshness(page)),
         page.screen.tabs?.(page),
         caller.self && page.isPartial() && h("p", { key: "partial", class: "notice calm" }, "Your token cannot read everything that belongs on this page."),
+        page.failureNotice(),
         content(page),
       ),
     ),
@@ -161,7 +162,7 @@ function freshness(page) {
   const times = readings.flatMap(({ at }) => (at ? [at.getTime()] : []));
   if (!times.length) return null;
   const oldest = new Date(Math.min(...times));
-  const isFailing = readings.some(({ at, failure }) => at && failure);
+  const isFailing = page.failing.length > 0 || readings.some(({ at, failure }) => at && failure);
   const isStale = isFailing || Date.now() - oldest.getTime() > STALE_MS;
   return h("p", { class: isStale ? "freshness stale" : "freshness" }, isStale ? `last updated ${age(oldest)}` : "live");
 }

@@ -40,6 +40,7 @@ async def test_a_failing_service_shows_the_reason(api):
             "Name": "api",
             "Kind": "",
             "Protocol": "tcp",
+            "State": "degraded",
             "Instances": 2,
             "Passing": 1,
             "Warning": 0,

@@ -57,6 +57,7 @@ async def test_an_edge_has_its_summary_metrics():
         "Source": "web",
         "Destination": "api",
         "Protocol": "http",
+        "State": "degraded",
         "Rate": 20.0,
         "Requests": 1200,
         "Failed": 12,
@@ -111,8 +112,24 @@ async def test_metrics_that_a_token_may_not_read_are_omitted():
     minutes = TrafficMetrics(minutes={1: Counts(7, 1), 2: Counts()})
     shown = await ask("/v1/mesh/history", "service=api", rights=authorizer, signals=minutes)
     assert shown["Minutes"] == [
-        {"At": "1970-01-01T00:01:00Z", "Requests": 7, "Failed": 1, "Denied": 0, "P99Ms": None, **NO_BYTES},
-        {"At": "1970-01-01T00:02:00Z", "Requests": 0, "Failed": 0, "Denied": 0, "P99Ms": None, **NO_BYTES},
+        {
+            "At": "1970-01-01T00:01:00Z",
+            "State": "healthy",
+            "Requests": 7,
+            "Failed": 1,
+            "Denied": 0,
+            "P99Ms": None,
+            **NO_BYTES,
+        },
+        {
+            "At": "1970-01-01T00:02:00Z",
+            "State": "unknown",
+            "Requests": 0,
+            "Failed": 0,
+            "Denied": 0,
+            "P99Ms": None,
+            **NO_BYTES,
+        },
     ]
     assert [change["What"] for change in shown["Changes"]] == ["leader"]  # it may not read the node
     assert (await ask("/v1/mesh/history", rights=authorizer, signals=minutes))["Minutes"] == []
@@ -123,7 +140,7 @@ async def test_the_minutes_that_a_restarted_agent_has_lost_are_null_or_partial()
     minutes = (await ask("/v1/mesh/history", "service=api", signals=signals))["Minutes"]
     assert [minute["Requests"] for minute in minutes] == [None] * 56 + [3, 0, None, 5]
     assert [minute["At"] for minute in minutes if minute.get("IsPartial")] == ["1970-01-01T01:38:00Z"]
-    assert set(minutes[0].values()) == {"1970-01-01T00:42:00Z", None}
+    assert set(minutes[0].values()) == {"1970-01-01T00:42:00Z", "unknown", None}
 
 
 async def test_applications_that_do_not_listen_are_shown_only_to_their_readers():

@@ -2,7 +2,7 @@
 /** The explanation of a request: the matching route, its destinations and the authorization decision. */
 
 import { h } from "./dom.js";
-import { clusterOf, isUser } from "./judge.js";
+import { clusterOf, isUser } from "./names.js";
 import { state } from "./parts.js";
 import { name, visible } from "./text.js";
 

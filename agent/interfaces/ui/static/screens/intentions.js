@@ -3,7 +3,7 @@
 
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
-import { isUser } from "../core/judge.js";
+import { isUser } from "../core/names.js";
 import { tabs } from "../core/parts.js";
 import { every, live, minor } from "../core/reads.js";
 import { settings } from "../core/settings.js";
@@ -103,7 +103,7 @@ export function hasStraySpace(service) {
 
 /** Return the names of all services, and the sources and destinations that match the search. @param {Page} page */
 function sides(page) {
-  /** @type {import("../core/judge.js").Service[]} */
+  /** @type {import("../core/health.js").Service[]} */
   const services = page.answers.mesh.Services;
   const known = services.filter((service) => service.InMesh).map((service) => service.Name);
   const gateways = services.filter((service) => ["api-gateway", "ingress-gateway"].includes(service.Kind)).map((service) => service.Name);
