@@ -591,6 +591,7 @@ TRAFFIC_UNEXPLAINED = _TRAFFIC.kind(
     "traffic-unexplained", "Services fail or are slow, and none of them is a suspect.", "ok"
 )
 TRAFFIC_STOPPED = _TRAFFIC.kind("traffic-stopped", "Steady calls have stopped abruptly.", "ok")
+CONNECTIONS_CLOSED = _TRAFFIC.kind("connections-closed", "A service's own sidecar has reset open connections.", "ok")
 
 _TELEMETRY = Check(group="services", name="telemetry")
 EXPORT_FAILED = _TELEMETRY.kind(

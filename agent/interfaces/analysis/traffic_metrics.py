@@ -80,6 +80,7 @@ class TrafficMetrics(msgspec.Struct, rename="pascal", frozen=True, kw_only=True)
     retries_denied: int = 0
     limited: int = 0
     calls_since_failure: int | None = None
+    closed: dict[str, int] = {}
 
     @property
     def is_idle(self) -> bool:

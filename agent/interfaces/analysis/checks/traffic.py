@@ -34,7 +34,8 @@ from mesh.model.destinations import is_local, split_label
 from mesh.model.duration import format_duration
 from mesh.names import fold
 from mesh.proxy.success import connection_outcome, request_outcome
-from mesh.traffic_metrics.instances import CANCELLED, SLOW_HANDSHAKE, STALLED, UNREACHABLE
+from mesh.traffic_metrics.counts import ROUTINE_CUTS, cuts_explain
+from mesh.traffic_metrics.instances import CANCELLED, SLOW_HANDSHAKE, STALLED, UNACKNOWLEDGED, UNREACHABLE, UNREAD
 
 OUTAGE_SHARE: Final = FAILING_SHARE  # of a service's calls; fewer failed calls are a warning
 HANG_S: Final = 30.0  # until then, stalled calls may be a few unusually slow ones, and are no outage
@@ -54,6 +55,14 @@ _NOT_HTTP: Final = (
     "its protocol is HTTP, but its callers send something else, such as a database protocol or TLS",
     'set Protocol = "tcp" in the service-defaults of {name}',
 )
+_CLOSED: Final = {
+    "denied": "the rules now deny them",
+    "untrusted": "their certificates are no longer trusted, as after `mesh connect ca retire`",
+    "revoked": "their certificates were revoked",
+    "listener": "their listener was removed, or the drain of a replaced worker ended",
+    "outdated": "they were closed on request, for an outdated protocol or route",
+}
+_RECONNECT: Final = "no application is at fault; if a client has not reconnected by itself, restart it"
 # The cause and the fix, by the direction of the sidecar that set the response flag and by that flag.
 _CAUSES: Final = {
     ("outbound", "FI"): ("fault injection aborts them", "remove the fault from the route that `{explain}` shows"),
@@ -139,6 +148,12 @@ def check_traffic(
 
     found = [finding for finding in ranked if finding.is_suspect or not is_duplicate(finding)]
     yield from found
+    for edge in traffic.edges:
+        if text := _describe_closed(edge):
+            objects = service_refs((edge.destination, edge.source))
+            yield Finding.of(
+                kinds.CONNECTIONS_CLOSED, text, _RECONNECT, *objects, qualifier=f"{edge.source} {edge.destination}"
+            )
     if traffic.missing:
         yield Finding.of(
             kinds.TRAFFIC_NOT_CHECKED,
@@ -222,6 +237,7 @@ def _check_failing(
             or _counted_cause(name, edges[key], failed)
             or of_network(key)
             or _denied_cause(name, traffic.edges, failed)
+            or _closed_cause(name, traffic, failed)
             or _live_cause(name, callers[0], calls, tap, sick)
         )
         routes = _failing_routes(find_routes(name)) if number < SAMPLED_MAX else ""
@@ -287,13 +303,15 @@ def _with_nodes(service: str, instances: Sequence[InstanceRow]) -> list[ObjectRe
 
 def _instance_fix(instance: InstanceRow) -> str:
     name, where, cause = instance.service, instance.node or instance.address, instance.cause
+    if cause == UNACKNOWLEDGED:
+        return f"check that the host {where} is running, and that the callers' hosts reach it"
     if cause == UNREACHABLE:
         return f"run `mesh check` on {where}, and on a caller's host, where it tests the way to {instance.address}"
     if cause == SLOW_HANDSHAKE:
         return f"check the CPU load of {where} and of the callers' hosts, and raise the connect timeout if you set one"
     if cause == CANCELLED and not instance.working_peers:
         return f"find what {name} on {where} waits for; if its calls should take that long, raise the callers' timeout"
-    if cause in (STALLED, CANCELLED, "hanging"):
+    if cause in (STALLED, UNREAD, CANCELLED, "hanging"):
         return f"find what {name} on {where} waits for, or restart it"
     if cause == "status-503":  # callers cannot tell the sidecar's responses from the application's
         where += ", and Mesh's worker.log there, because a sidecar can also send 503"
@@ -337,7 +355,11 @@ def cause_in_metrics(name: str, traffic: Traffic) -> tuple[str, str] | None:
     edges = [edge for edge in traffic.edges if edge.source and fold(edge.destination) == fold(name)]
     if not (failed := sum(edge.failed for edge in edges)):
         return None
-    return _counted_cause(name, edges, failed) or _denied_cause(name, traffic.edges, failed)
+    return (
+        _counted_cause(name, edges, failed)
+        or _denied_cause(name, traffic.edges, failed)
+        or _closed_cause(name, traffic, failed)
+    )
 
 
 def _counted_cause(name: str, edges: Sequence[EdgeRow], failed: int) -> tuple[str, str] | None:
@@ -360,6 +382,22 @@ def _denied_cause(name: str, edges: Sequence[EdgeRow], failed: int) -> tuple[str
     return (f"its own calls to {callee} are denied", fix + shlex.join((name, callee))) if 2 * denied >= failed else None
 
 
+def _describe_closed(edge: EdgeRow) -> str:
+    """Describe the connections that the destination's sidecar has reset without a timeout, or return ""."""
+    cuts = {reason: count for reason, count in edge.closed.items() if reason not in ROUTINE_CUTS}
+    if not cuts:
+        return ""
+    reasons = ", or ".join(_CLOSED.get(reason, reason) for reason in cuts)
+    connections = format_count(sum(cuts.values()), "connection")
+    return f"Mesh has reset {connections} from {edge.source} to {edge.destination}, because {reasons}"
+
+
+def _closed_cause(name: str, traffic: Traffic, failed: int) -> tuple[str, str] | None:
+    """Return the cause and the fix if Mesh has just reset enough of a service's connections to its upstreams."""
+    own = [edge for edge in traffic.edges if fold(edge.source) == fold(name) and cuts_explain(edge.closed, failed)]
+    return (_describe_closed(own[0]), _RECONNECT) if own else None
+
+
 def _live_cause(
     name: str, caller: str, calls: Sequence[Call], sample: Sample, instances: Sequence[InstanceRow]
 ) -> tuple[str, str]:
@@ -367,7 +405,7 @@ def _live_cause(
 
     The cause is "" if it is unknown, or adds nothing to what the failing `instances` show.
     """
-    if instances and instances[0].cause in (UNREACHABLE, SLOW_HANDSHAKE, STALLED):
+    if instances and instances[0].cause in (UNREACHABLE, UNACKNOWLEDGED, SLOW_HANDSHAKE, STALLED):
         return "", _instance_fix(instances[0])
     failed = [one for one in calls if one.has_failed]
     # The response came from the destination's sidecar or application, or the target is a subset with another name.
