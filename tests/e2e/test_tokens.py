@@ -180,6 +180,7 @@ def issuer_in_mesh(mesh, name):
 def set_sources(mesh, destination, **actions):
     sources = [{"Name": name, "Action": action} for name, action in actions.items()]
     mesh.agent.put("/v1/config", {"Kind": "service-intentions", "Name": destination, "Sources": sources})
+    mesh.agent.wait_for_proxies(strict=False)  # or a workload could fetch its keys before the issuer denies that
 
 
 def authentication(url, **fields):

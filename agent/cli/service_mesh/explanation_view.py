@@ -116,7 +116,7 @@ def _decision(found: Mapping[str, Any]) -> str:
         return f"Not enforced: {found['Reason']}."
     if found["Status"] == 0:
         return f"The decision is not shown: {found['DecidedBy']}"
-    is_closed = found["Protocol"] in ("tcp", "tls") or found["ClosedByCaller"]
+    is_closed = found["ClosedByCaller"] or (found["Protocol"] in ("tcp", "tls") and not found.get("DeniedByCaller"))
     effect = "connection closed" if is_closed else found["Status"]
     result = "Allowed" if found["Allowed"] else f"Denied ({effect})"
     return f"{result}: {found['Reason'] or found['DecidedBy']}."

@@ -45,7 +45,9 @@ def with_verdict(record: TapRecord) -> TapRecord:
     destination = record.service if is_inbound else display_name(record.destination)
     word, _colon, rule = record.decision.partition(": ")
     verdict, reason = _VERDICTS.get(word, "allowed" if word else ""), record.decision
-    if word in _VERDICTS:
+    if not is_inbound and record.decision == "allowed: default":  # a gateway's default is not that of intentions
+        reason = "no policy of the gateway denies it"
+    elif word in _VERDICTS:
         caller = (record.source if is_inbound else "") or "a client"
         reason = _recorded_reason(
             rule.removeprefix("rule ") if verdict == "audited" else rule, verdict, caller, record.service

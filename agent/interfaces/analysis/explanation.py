@@ -112,6 +112,7 @@ class ExplainedRequest(msgspec.Struct, frozen=True):
     server_name: str = ""  # the SNI of a TLS connection
     url: str = ""  # of a request from outside the mesh; it replaces `service` and `path`, and `caller` is its gateway
     client: str = ""  # the IP address from which that request comes
+    dialed: str = ""  # the default Host header, if that is not `service`
 
     @property
     def head(self) -> RequestHead:
@@ -131,11 +132,16 @@ class ExplainedRequest(msgspec.Struct, frozen=True):
         return (self.sent.method, self.sent.target) == (b"GET", b"/")
 
     @property
+    def is_http(self) -> bool:
+        """True if a sidecar that inspects the call's first bytes finds HTTP, whatever protocol is configured."""
+        return not self.server_name and (bool(self.headers) or not self.is_bare)
+
+    @property
     def sent(self) -> RequestHead:
         """The request as the caller sends it."""
         path, mark, query = self.path.encode().partition(b"?")
         headers = tuple((name.lower().encode(), value.encode()) for name, value in self.headers)
-        authority = next((value for name, value in headers if name == b"host"), self.service.encode())
+        authority = next((value for name, value in headers if name == b"host"), (self.dialed or self.service).encode())
         others = tuple(pair for pair in headers if pair[0] != b"host")
         return RequestHead(self.method.upper().encode(), path, query if mark else None, authority, others)
 
@@ -291,7 +297,7 @@ async def explain(
     unserved = partial(is_unserved, backend, caller, label, located, intentions, config.entries)
     if called.neighbours or called.guarding or pod or not await unserved(default_allow=default_allow):
         return explanation
-    return _denied_by_caller(explanation, is_closed=not (is_http and dialed.reports_denials(caller)))
+    return _denied_by_caller(explanation, is_closed=not ((is_http or asked.is_http) and dialed.reports_denials(caller)))
 
 
 def _with_route(
@@ -330,8 +336,8 @@ def _with_route(
 def _as_resolved(asked: ExplainedRequest, caller: Caller, dialed: CalledName, chain: Chain) -> ExplainedRequest:
     """Return the request with the names of its services. One to an instance's address keeps that as its host."""
     service = chain.service if query_in(dialed.name) else split_label(dialed.name)[0]
-    headers = (*asked.headers, ("host", asked.service)) if dialed.instance else asked.headers
-    return replace(asked, caller=caller.service, service=service, port=dialed.port, headers=headers)
+    address = asked.service if dialed.instance else ""
+    return replace(asked, caller=caller.service, service=service, port=dialed.port, dialed=address)
 
 
 def _denied_by_caller(explanation: Explanation, *, is_closed: bool) -> Explanation:

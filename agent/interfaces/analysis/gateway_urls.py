@@ -45,7 +45,7 @@ async def explain_from_gateway(
 
 
 def _urls(view: GatewayView, state: GatewayState, names: set[str], asked: ExplainedRequest) -> Iterator[str]:
-    """Yield a URL for each rule that has the service as a backend. A given Host header or path is kept."""
+    """Yield URLs for the rules that have the service as a backend. They keep a Host header, and any path but `/`."""
     needed = view.renderer.needs(state.config, view.facts.service).targets
     backends = {
         display_name(name)
@@ -63,7 +63,9 @@ def _urls(view: GatewayView, state: GatewayState, names: set[str], asked: Explai
                     (one.replace("*", "www") for one in (*patterns, *chain.server_names) if one != "*"), view.name
                 )
                 host = given_host.rpartition(":")[0] or given_host or host
-                yield f"{scheme}://{host}{port}{path if asked.path == '/' or not path else asked.path}"
+                yield f"{scheme}://{host}{port}{path and asked.path}"
+                if asked.path == "/":
+                    yield f"{scheme}://{host}{port}{path}"
 
 
 def _is_among(backends: set[str], weighted: WeightedTarget) -> bool:

@@ -51,7 +51,8 @@ async def is_unserved(
 def unserved_denial(caller: str, name: str, called: tuple[str, ...], onward: Admission) -> Admission:
     """Return the denial of an unserved name. `onward` is what the `called` services would decide."""
     is_redirected = any(fold(service) != fold(name) for service in called)
-    if onward.status == 403 and not is_redirected:
+    is_by_intentions = onward.status == 403 and (onward.is_default or "policy" not in onward.by)
+    if is_by_intentions and not is_redirected:
         return onward
     reason = f"intentions do not allow {caller} -> {name}, so the caller's own sidecar does not serve that name"
     if is_redirected:

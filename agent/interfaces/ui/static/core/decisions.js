@@ -20,10 +20,9 @@ export function decisions(page, one) {
     { class: "steps" },
     outbound?.Verdict && verdict(outbound),
     outbound && outbound.Verdict !== "denied" && route(outbound),
-    inbound && verdict(inbound),
+    inbound && verdict(inbound, h("a", { href: page.link(["intentions", inbound.Service], { source: inbound.Source }) }, "Intentions for ", name(inbound.Service))),
     inbound && inbound.Verdict !== "denied" && isLocalReply(inbound) && h("li", null, "The sidecar of ", name(inbound.Service), localReply(inbound)),
     !inbound && outbound.Endpoint && h("li", null, "No sidecar of the destination has reported this call together with its caller, so its decision is not known."),
-    inbound && h("li", null, h("a", { href: page.link(["intentions", inbound.Service], { source: inbound.Source }) }, "Intentions for ", name(inbound.Service))),
   );
 }
 
@@ -46,8 +45,8 @@ function localReply({ Status, Details, Flags }) {
   return `${Status ? ` responded itself with ${Status}` : " reached no instance"}${cause ? ` (${visible(cause)})` : ""}.`;
 }
 
-/** @param {TapRecord} record */
-function verdict({ Verdict, Reason, Service }) {
+/** @param {TapRecord} record @param {import("./dom.js").Content} [link] */
+function verdict({ Verdict, Reason, Service }, link) {
   if (!Verdict) return h("li", null, "The sidecar of ", name(Service), " recorded no decision by an intention or a policy.");
-  return h("li", null, state(...VERDICTS[Verdict]), " at ", name(Service), `: ${visible(Reason)}.`);
+  return h("li", null, state(...VERDICTS[Verdict]), " at ", name(Service), `: ${visible(Reason)}. `, link);
 }

@@ -34,7 +34,7 @@ export function explanation(page, found) {
       null,
       found.Status === 0
         ? state("warning", found.Enforced ? "The decision is not shown" : "Not enforced")
-        : state(found.Allowed ? "well" : "failing", found.Allowed ? "Allowed" : ["tcp", "tls"].includes(found.Protocol) || found.ClosedByCaller ? "Denied (connection closed)" : `Denied (${found.Status})`),
+        : state(found.Allowed ? "well" : "failing", found.Allowed ? "Allowed" : (["tcp", "tls"].includes(found.Protocol) && !found.DeniedByCaller) || found.ClosedByCaller ? "Denied (connection closed)" : `Denied (${found.Status})`),
       `: ${visible(found.Reason)}. `,
       found.Enforced && found.Bypasses.map((/** @type {string} */ text) => `But ${visible(text)}. `),
       destination && !clusterOf(destination) && h("a", { href: page.link(["intentions", destination], { source }) }, "Intentions for ", name(destination)),
