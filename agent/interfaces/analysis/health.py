@@ -43,7 +43,7 @@ class Registered(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     failing_node: str = ""
 
 
-class Overview(msgspec.Struct, rename="pascal", frozen=True):
+class Overview(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     """The response of /v1/mesh/overview."""
 
     services: tuple[Registered, ...]

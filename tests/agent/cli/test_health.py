@@ -4,7 +4,7 @@ import msgspec
 import pytest
 from msgspec.structs import replace
 
-from agent.cli.observability.traffic_view import cluster_notes, services_table, sort_rows
+from agent.cli.observability.traffic_view import cluster_notes
 from agent.interfaces.analysis.checks.cluster import check_left_hosts
 from agent.interfaces.analysis.health import Overview, Registered, assess
 from agent.interfaces.analysis.node_states import Nodes, gossip_states, node_states, quorum_of
@@ -13,7 +13,6 @@ from mesh.gossip.members import Member
 from mesh.model.catalog import Node
 from mesh.model.change import Change, Journal
 from mesh.model.check import SERF_HEALTH_NAME, Check
-from tests.agent.cli.test_suspects import findings_of, incident, traffic_of
 from tests.support.agents.incident_api import NODES, judged
 
 QUIET = Traffic(60, (), (), ())
@@ -63,16 +62,6 @@ def test_a_failure_is_reported_at_its_root_cause():
     assert (health.services[0].affected, health.services[2].caused_by) == (("api",), ("db",))
 
 
-@pytest.mark.parametrize("fault", ["failing", "failing instance", "slow instance", "slow version"])
-async def test_the_table_the_page_and_the_check_begin_with_the_same_service(fault):
-    app, name = incident(fault)
-    health, findings = judged(await traffic_of(app)), await findings_of(app)
-    first_row = sort_rows(services_table(health).rows, "worst")[0]
-    assert (causes(health)[0], first_row.key, findings[0].name) == (name, name, name)
-    states = {one.name: one.state for one in health.services}
-    assert {states[one.name] for one in findings if one.level in ("warning", "failure")} <= {"failing", "degraded"}
-
-
 @pytest.mark.parametrize(
     ("of_web", "of_api", "state"),
     [({"calls_since_failure": 300}, {}, "degraded"), ({}, {"failed": 2}, "failing")],
@@ -90,10 +79,13 @@ def test_a_service_whose_calls_are_denied_is_not_healthy():
 
 
 def test_what_could_not_be_read_is_unknown():
-    overview, blind = Overview((service("api"), service("db", 2))), replace(NODES, unknown=("the traffic: error",))
+    overview, blind = (
+        Overview(services=(service("api"), service("db", 2))),
+        replace(NODES, unknown=("the traffic: error",)),
+    )
     assert [one.state for one in assess(overview, None, blind).services] == ["failing", "unknown"]
     assert [one.state for one in assess(None, calls(("web", "api", {})), blind).services] == ["unknown"]
-    overview = Overview((service("api"),))
+    overview = Overview(services=(service("api"),))
     assert assess(overview, QUIET, NODES).state == "healthy"
     assert assess(overview, None, blind).state == "unknown"
     assert assess(overview, replace(QUIET, missing=("n2",)), NODES).state == "unknown"

@@ -131,3 +131,13 @@ async def test_the_table_sends_the_reader_from_a_failing_caller_to_its_upstream(
     traffic = await traffic_of(app)
     rows = {row.key: row.cells[-1] for row in traffic_view.services_table(judged(traffic)).rows}
     assert f"caused by its calls to {name}" in rows[traffic.suspects[0].affected[0]]
+
+
+@pytest.mark.parametrize("fault", ["failing", "failing instance", "slow instance", "slow version"])
+async def test_the_table_the_page_and_the_check_begin_with_the_same_service(fault):
+    app, name = incident(fault)
+    health, findings = judged(await traffic_of(app)), await findings_of(app)
+    first_row = traffic_view.sort_rows(traffic_view.services_table(health).rows, "worst")[0]
+    assert (health.causes[0].name, first_row.key, findings[0].name) == (name, name, name)
+    states = {one.name: one.state for one in health.services}
+    assert {states[one.name] for one in findings if one.level in ("warning", "failure")} <= {"failing", "degraded"}

@@ -18,7 +18,7 @@ NODES = Nodes(quorum=quorum_of("10.0.0.1:8300", ["10.0.0.1:8300"], ()), nodes=()
 
 def judged(traffic, services=(), nodes=NODES):
     """Return /v1/mesh/health, as a command reads it, for this traffic and these rows of the overview."""
-    overview = Overview(tuple(services))
+    overview = Overview(services=tuple(services))
     return Health(**asdict(assess(overview, traffic, nodes)), overview=overview, traffic=traffic)
 
 
