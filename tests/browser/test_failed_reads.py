@@ -2,10 +2,11 @@
 
 import json
 import re
+import time
 from contextlib import contextmanager
 from urllib.parse import urlsplit
 
-from tests.support.host.browsers import Visit, needs_browser
+from tests.support.host.browsers import WAIT_MS, Visit, needs_browser
 
 pytestmark = needs_browser
 
@@ -39,22 +40,27 @@ class Network:
         self.paths: set[str] = set()
         self._pending: set[object] = set()
         visit.page.on("request", self._begin)
+        visit.page.on("response", self._respond)
         for event in ("requestfinished", "requestfailed"):
             visit.page.on(event, lambda request: self._pending.discard(request))
 
     def _begin(self, request) -> None:
         url = urlsplit(request.url)
-        is_endless = "index=" in url.query or url.path.endswith("/tap")
-        if not is_endless:
+        if "index=" not in url.query:  # a blocking query repeats a request that has had its response
             self._pending.add(request)
-        if url.path.startswith("/v1/") and not is_endless:
-            self.paths.add(url.path)
+            if url.path.startswith("/v1/"):
+                self.paths.add(url.path)
+
+    def _respond(self, response) -> None:
+        if response.ok and urlsplit(response.url).path.endswith("/tap"):  # this stream has no end
+            self._pending.discard(response.request)
 
     def open(self, path: str, *, keeps: bool = False) -> None:
         """Open a screen, and wait for the requests that follow from its first responses too."""
         self._visit.run("core/reads.js", _GO, [path, keeps])
-        calm = 0
+        calm, deadline = 0, time.monotonic() + WAIT_MS / 1000
         while calm < 2:
+            assert time.monotonic() < deadline, self._pending
             self._visit.page.evaluate("new Promise((done) => requestAnimationFrame(() => setTimeout(done)))")
             calm = 0 if self._pending else calm + 1
         self._visit.settle()
@@ -94,4 +100,3 @@ def test_each_screen_shows_each_failed_request_and_claims_no_health(browser, age
     agent.request("DELETE", "/v1/kv/read-by-the-test")
     assert not wrong, json.dumps(wrong, indent=1, ensure_ascii=False)
     assert tried > 100
-    print(f"{tried} combinations")

@@ -13,19 +13,18 @@ import { every } from "./reads.js";
 /** @typedef {{Source: string, Destination: string, Since: string, Note: string}} Stop */
 /** @typedef {{Service: string, Kind: string, Text: string, Since: string | null, Where: string, Path: string[], Affected: string[], Changes: {At: string, Text: string}[], Doubts: string[]}} Suspect */
 
-const HEALTH_S = 5;
-const NODES_S = 5;
+const POLL_S = 5;
 const ORDER = { failing: 0, warning: 1, well: 2, unknown: 3 };
 /** @type {Record<string, Tone>} */
 const TONES = { failing: "failing", left: "warning", degraded: "warning", healthy: "well" };
 
 /** Declare the read of the states. Its `Overview` and `Traffic` are of the same moment, or null. */
 export function healthRead() {
-  return every(HEALTH_S, "/v1/mesh/health");
+  return every(POLL_S, "/v1/mesh/health");
 }
 
 export function nodesRead() {
-  return every(NODES_S, "/v1/mesh/nodes");
+  return every(POLL_S, "/v1/mesh/nodes");
 }
 
 /** Return the tone of anything with a `State`. @param {{State?: string} | undefined} subject @returns {Tone} */

@@ -124,6 +124,11 @@ export class Page {
     return addressOf(this.datacenter, parts, query);
   }
 
+  /** Render a link to a service or a node. @param {"services" | "nodes"} kind @param {string} one */
+  linkTo(kind, one) {
+    return h("a", { href: this.link([kind, one]) }, name(one));
+  }
+
   /** The query parameters that every request to this datacenter needs. */
   get own() {
     return { dc: this.datacenter === settings.datacenter ? undefined : this.datacenter };

@@ -6,11 +6,10 @@ import { health } from "../core/parts.js";
 import { live } from "../core/reads.js";
 import { table } from "../core/table.js";
 import { longText, name } from "../core/text.js";
+import { ORDER } from "./instances.js";
 
 /** @typedef {import("../core/page.js").Page} Page */
 /** @typedef {{Status: string, CheckID: string, Name: string, Node: string, ServiceName: string, ServiceID: string, Output: string, Notes: string, Type: string}} Check */
-
-const ORDER = ["critical", "warning", "passing"];
 
 /** @param {Page} page */
 const showsAll = (page) => page.query.get("state") === "any";
@@ -48,7 +47,7 @@ export const screen = {
         { title: "Check", by: (check) => check.Name, cell: (check) => h("strong", null, name(check.Name || check.CheckID)) },
         { title: "State", by: place, cell: (check) => health(check.Status) },
         { title: "Service", by: (check) => check.ServiceName, cell: (check) => check.ServiceName && h("a", { href: page.link(["services", check.ServiceName, "instances"]) }, name(check.ServiceName)) },
-        { title: "Node", by: (check) => check.Node, cell: (check) => h("a", { href: page.link(["nodes", check.Node]) }, name(check.Node)) },
+        { title: "Node", by: (check) => check.Node, cell: (check) => page.linkTo("nodes", check.Node) },
         { title: "Output", cell: (check) => longText(check.Output || check.Notes) },
       ],
     });

@@ -41,7 +41,7 @@ export function instances(page, service) {
     columns: [
       { title: "Instance", by: (one) => one.Service.ID, cell: (one) => h("strong", null, name(one.Service.ID)) },
       { title: "State", by: place, cell: (one) => [checks(one.Checks), seen(one).map(({ Text }) => h("div", { class: "check" }, state("failing", "calls fail"), longText(Text)))] },
-      { title: "Node", by: (one) => one.Node.Node, cell: (one) => h("a", { href: page.link(["nodes", one.Node.Node]) }, name(one.Node.Node)) },
+      { title: "Node", by: (one) => one.Node.Node, cell: (one) => page.linkTo("nodes", one.Node.Node) },
       { title: "Address", by: address, cell: (one) => [name(address(one)), sidecar(one) && h("p", { class: "why" }, "sidecar ", name(sidecar(one)))] },
       { title: "Tags", isMinor: true, cell: (one) => name(one.Service.Tags.join(", ")) },
     ],

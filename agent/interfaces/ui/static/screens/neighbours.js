@@ -75,8 +75,8 @@ export function neighbours(page, calls, centre) {
       text,
       none: "No traffic yet. Calls appear here when services with sidecars call each other.",
       columns: [
-        { title: "Source", by: (call) => call.Source, cell: (call) => service(page, call.Source) },
-        { title: "Destination", by: (call) => call.Destination, cell: (call) => (call.Outcome ? externalHost(call) : service(page, call.Destination)) },
+        { title: "Source", by: (call) => call.Source, cell: (call) => (call.Source ? page.linkTo("services", call.Source) : OUTSIDE) },
+        { title: "Destination", by: (call) => call.Destination, cell: (call) => (call.Outcome ? externalHost(call) : page.linkTo("services", call.Destination)) },
         { title: "Protocol", by: (call) => call.Protocol, cell: (call) => call.Protocol },
         ...columns((/** @type {Call} */ call) => call, rows),
       ],
@@ -111,11 +111,6 @@ function byName(one, other) {
 /** Return the load's power of two, so that small changes do not replace the services in a partial graph. @param {Call} call */
 function magnitude(call) {
   return Math.ceil(Math.log2(1 + call.Rate + (call.Open ?? 0)));
-}
-
-/** @param {Page} page @param {string} one */
-function service(page, one) {
-  return one ? h("a", { href: page.link(["services", one]) }, name(one)) : OUTSIDE;
 }
 
 /** @param {Call} call */

@@ -1,9 +1,8 @@
 // @ts-check
 /** The list of nodes, unhealthy ones first. */
 
-import { h } from "../core/dom.js";
 import { nodesRead, toneOf } from "../core/health.js";
-import { confirmed, state, time } from "../core/parts.js";
+import { state, time } from "../core/parts.js";
 import { every, live, minor } from "../core/reads.js";
 import { table } from "../core/table.js";
 import { name } from "../core/text.js";
@@ -31,7 +30,7 @@ export const screen = {
     const version = (/** @type {Node} */ { Name, Version }) => Version || (meta.get(Name)?.["consul-version"] ? `Consul API ${meta.get(Name)?.["consul-version"]}` : "");
     const hasRoles = states.Nodes.some((/** @type {Node} */ node) => node.Role);
     const role = (/** @type {Node} */ node) => node.Role || (hasRoles ? "no agent" : "");
-    const stateOf = (/** @type {Node} */ node) => (confirmed(toneOf(node)) === "unknown" || (node.State === "healthy" && page.isPartial("states")) ? "unknown" : node.State);
+    const stateOf = (/** @type {Node} */ node) => (node.State === "healthy" && page.isPartial("states") ? "unknown" : node.State);
     /** @type {Map<string, string[]>} */
     const services = new Map(details?.map((/** @type {any} */ one) => [one.Node, servicesIn(one.Services)]));
     return [blindSpots(states), table(page, {
@@ -42,7 +41,7 @@ export const screen = {
       choices: [{ name: "status", title: "State", of: stateOf }, { name: "role", title: "Role", of: role }],
       none: "No nodes, or your token cannot read any.",
       columns: [
-        { title: "Name", by: (node) => node.Name, cell: (node) => h("a", { href: page.link(["nodes", node.Name]) }, name(node.Name)) },
+        { title: "Name", by: (node) => node.Name, cell: (node) => page.linkTo("nodes", node.Name) },
         { title: "State", isNumber: false, by: (node) => node.place, cell: (node) => [state(toneOf({ State: stateOf(node) }), stateOf(node)), node.Since && [" at ", time(node.Since)], node.Checks.length > 0 && checks(node.Checks)] },
         { title: "Role", by: role, cell: role },
         ...(services.size ? [{ title: "Services", cell: (/** @type {Node} */ node) => links(page, services.get(node.Name) ?? node.LostServices) }] : []),
@@ -60,6 +59,6 @@ function servicesIn(instances) {
 
 /** @param {import("../core/page.js").Page} page @param {string[]} names */
 function links(page, names) {
-  const shown = names.slice(0, SERVICES_SHOWN).map((one, place) => [place > 0 && ", ", h("a", { href: page.link(["services", one]) }, name(one))]);
+  const shown = names.slice(0, SERVICES_SHOWN).map((one, place) => [place > 0 && ", ", page.linkTo("services", one)]);
   return [shown, names.length > shown.length && ` and ${names.length - shown.length} more`];
 }

@@ -7,8 +7,6 @@ import { state, time } from "../core/parts.js";
 import { name } from "../core/text.js";
 
 /** @typedef {import("../core/dom.js").Content} Content */
-/** @typedef {import("../core/page.js").Page} Page */
-/** @typedef {import("../core/health.js").NodeState} NodeState */
 /** @typedef {{HasLeader: boolean, Voters: number, Down: string[], Text: string}} Quorum */
 
 const NAMES = 4;
@@ -34,7 +32,7 @@ export function blindSpots({ Quorum, Unknown }) {
   return (!Quorum.HasLeader || Unknown.length > 0) && h("section", { key: "unknown", class: "verdict" }, lostQuorum(Quorum), unread(Unknown));
 }
 
-/** Describe a node that has a problem, or has left. @param {Page} page @param {NodeState} node @param {Quorum} quorum */
+/** Describe a node that has a problem, or has left. @param {import("../core/page.js").Page} page @param {import("../core/health.js").NodeState} node @param {Quorum} quorum */
 export function nodeReport(page, node, quorum) {
   const { Name, State, Why, IsDown, Since, Role, Checks, LostServices } = node;
   const tone = LostServices.length ? "failing" : toneOf(node);
@@ -42,8 +40,8 @@ export function nodeReport(page, node, quorum) {
   return h(
     "article",
     { key: `node ${Name}`, class: tone },
-    h("h2", null, state(tone, h("a", { href: page.link(["nodes", Name]) }, name(Name))), State === "left" ? [" has left the cluster", Since && [" at ", time(Since)]] : IsDown ? " is down" : [": ", name(Why)]),
-    LostServices.length > 0 && h("p", null, "These services are down, because their last instances ran there: ", list(LostServices, (service) => serviceLink(page, service)), "."),
+    h("h2", null, state(tone, page.linkTo("nodes", Name)), State === "left" ? [" has left the cluster", Since && [" at ", time(Since)]] : IsDown ? " is down" : [": ", name(Why)]),
+    LostServices.length > 0 && h("p", null, "These services are down, because their last instances ran there: ", list(LostServices, (service) => page.linkTo("services", service)), "."),
     !IsDown && Checks[0]?.Output && h("p", null, name(Checks[0].Output)),
     IsDown && h(
       "p",
@@ -53,11 +51,6 @@ export function nodeReport(page, node, quorum) {
       isServer && quorum.HasLeader && quorum.Down.length > 0 && [h("a", { href: page.link(["servers"]) }, quorum.Text), "."],
     ),
   );
-}
-
-/** @param {Page} page @param {string} service */
-export function serviceLink(page, service) {
-  return h("a", { href: page.link(["services", service]) }, name(service));
 }
 
 /**

@@ -43,7 +43,7 @@ function targetsOf(found) {
 /** @param {Page} page @returns {Content} */
 export function routing(page) {
   if (isGateway(page)) return gateway(page);
-  if (page.answers.members?.[0]?.Service.Kind === "mesh-gateway") return h("p", { class: "none" }, "This gateway has no routes. It relays each connection to the service that its caller names.");
+  if (page.answers.members[0]?.Service.Kind === "mesh-gateway") return h("p", { class: "none" }, "This gateway has no routes. It relays each connection to the service that its caller names.");
   /** @type {Routing} */
   const { Protocol, ProtocolSources, CallerNamespaces, Ports, Routes, TcpRoutes, Subsets, Policies } = page.answers.routing;
   const isOwn = (/** @type {Source} */ { Name }) => Name === page.params.name;

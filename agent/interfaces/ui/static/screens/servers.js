@@ -66,21 +66,13 @@ function raft({ Healthy, FailureTolerance, Leader, Servers }) {
       ["Leader", name(Servers[Leader]?.Name)],
       ["Failure tolerance", state(FailureTolerance ? "well" : "warning", counted(FailureTolerance, "server"))],
     ]),
-    h(
-      "table",
-      null,
-      h("caption", { class: "unseen" }, "Servers"),
-      h("thead", null, h("tr", null, ["Server", "Health", "Role"].map((title) => h("th", { scope: "col" }, title)), h("th", { scope: "col", class: "minor" }, "Address"), h("th", { scope: "col", class: "number minor" }, "Log lag"))),
-      h("tbody", null, servers.map((one) => h(
-        "tr",
-        { key: one.ID },
-        h("td", null, h("strong", null, name(one.Name))),
-        h("td", null, state(one.Healthy ? "well" : "failing", one.Healthy ? "healthy" : `unhealthy (${one.NodeStatus})`), " since ", when(one.StableSince)),
-        h("td", null, one.ReadReplica && one.Status === "non-voter" ? "read replica" : one.Status),
-        h("td", { class: "minor" }, one.Address),
-        h("td", { class: "number minor" }, counted(last - one.LastIndex, "entry", "entries")),
-      ))),
-    ),
+    plainTable("Servers", servers, [
+      { title: "Server", cell: (one) => h("strong", null, name(one.Name)) },
+      { title: "Health", cell: (one) => [state(one.Healthy ? "well" : "failing", one.Healthy ? "healthy" : `unhealthy (${one.NodeStatus})`), " since ", when(one.StableSince)] },
+      { title: "Role", cell: (one) => (one.ReadReplica && one.Status === "non-voter" ? "read replica" : one.Status) },
+      { title: "Address", isMinor: true, cell: (one) => one.Address },
+      { title: "Log lag", isNumber: true, isMinor: true, cell: (one) => counted(last - one.LastIndex, "entry", "entries") },
+    ]),
   );
 }
 

@@ -90,7 +90,7 @@ function overview(page, service) {
   const own = traffic.Services.filter((/** @type {any} */ one) => one.Name === service);
   const [inbound, tcp] = [total(own), own.find(isTcp)];
   if (!known && !calls.length && !problems.length) return h("p", { class: "none" }, "Service ", name(service), " does not exist, or your token cannot read it.");
-  const summary = [problems.length ? h("section", { class: "verdict" }, problems) : h("p", null, untroubled(page, service, byName(health.Services)(service))), blindSpots(health)];
+  const summary = [problems.length ? h("section", { class: "verdict" }, problems) : h("p", null, untroubled(page, service)), blindSpots(health)];
   return [
     summary,
     gatewayProblems(page, service),
@@ -112,13 +112,13 @@ function overview(page, service) {
   ];
 }
 
-/** Render the state of a service in which no problem is visible. @param {Page} page @param {string} service @param {import("../core/health.js").ServiceHealth | undefined} judged */
-function untroubled(page, service, judged) {
+/** Render the state of a service in which no problem is visible. @param {Page} page @param {string} service */
+function untroubled(page, service) {
   const isKnown = Boolean(stateOf(page, service));
   if (!isKnown && clusterOf(service)) return state("unknown", ["In the ", name(clusterOf(service))]);
   if (page.isPartial("health")) return state("unknown", isKnown ? "No problem in the instances that your token can read" : "Your token can read no instance");
   if (!isKnown) return state("unknown", "Not registered in this datacenter");
-  return judged?.State === "healthy" ? state("well", "Healthy") : state("unknown", "Unknown");
+  return byName(page.answers.health.Services)(service).State === "healthy" ? state("well", "Healthy") : state("unknown", "Unknown");
 }
 
 /** Render the link to the service's external dashboard, if one is configured. @param {Page} page @param {string} service */

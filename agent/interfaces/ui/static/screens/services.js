@@ -4,11 +4,11 @@
 import { h } from "../core/dom.js";
 import { whole } from "../core/format.js";
 import { byName, healthRead, toneOf } from "../core/health.js";
-import { confirmed, state, time } from "../core/parts.js";
+import { state, time } from "../core/parts.js";
 import { table } from "../core/table.js";
 import { name } from "../core/text.js";
 import { columns, versionsOf } from "./calls.js";
-import { blindSpots, serviceLink } from "./outages.js";
+import { blindSpots } from "./outages.js";
 
 /** @typedef {import("../core/health.js").Service} Service */
 /** @typedef {import("../core/health.js").ServiceHealth & {registered: Service | undefined, place: number}} Row */
@@ -32,7 +32,7 @@ export const screen = {
       key: (row) => row.Name,
       text: (row) => `${row.Name} ${row.registered?.Tags.join(" ")} ${row.registered?.Kind} ${row.Why}`,
       choices: [
-        { name: "status", title: "State", of: (row) => (confirmed(toneOf(row)) === "unknown" ? "unknown" : row.State) },
+        { name: "status", title: "State", of: (row) => row.State },
         { name: "kind", title: "Kind", of: (row) => row.registered?.Kind || "service" },
       ],
       none: "No services yet. Add one on its host with: mesh service add NAME -port PORT",
@@ -40,7 +40,7 @@ export const screen = {
         {
           title: "Name",
           by: (row) => row.Name,
-          cell: (row) => [serviceLink(page, row.Name), [row.Why, row.registered && lacksSidecar(row.registered) && "no sidecar"].map((why) => why && h("p", { class: "why" }, name(why)))],
+          cell: (row) => [page.linkTo("services", row.Name), [row.Why, row.registered && lacksSidecar(row.registered) && "no sidecar"].map((why) => why && h("p", { class: "why" }, name(why)))],
         },
         { title: "State", isNumber: false, by: (row) => row.place, cell: (row) => state(toneOf(row), row.State) },
         { title: "Instances", by: (row) => row.registered?.Instances ?? 0, cell: (row) => instances(row.registered) },

@@ -10,11 +10,10 @@ import { every, minor } from "../core/reads.js";
 import { name } from "../core/text.js";
 import { failingRoutes, routesRead } from "./learned.js";
 import { share } from "./calls.js";
-import { list, lostQuorum, nodeReport, serviceLink, unread } from "./outages.js";
+import { list, lostQuorum, nodeReport, unread } from "./outages.js";
 
 /** @typedef {import("../core/dom.js").Content} Content */
 /** @typedef {import("../core/page.js").Page} Page */
-/** @typedef {import("../core/health.js").ServiceHealth} ServiceHealth */
 /** @typedef {{Type: string, Name: string}} Cause */
 /** @typedef {import("../core/health.js").Call} Call */
 
@@ -62,19 +61,19 @@ export function verdict(page) {
     refused.length > 0 && refusals(page, refused),
     traffic?.Stopped.length > 0 && stopped(traffic.Stopped),
     unread(Unknown),
-    left.length > 0 && h("p", { class: "quiet" }, "Left the cluster: ", list(left, (one) => h("a", { href: page.link(["nodes", one]) }, name(one))), "."),
+    left.length > 0 && h("p", { class: "quiet" }, "Left the cluster: ", list(left, (one) => page.linkTo("nodes", one)), "."),
   );
 }
 
 /** @param {Page} page @param {{Nodes: string[], Text: string, Since: string | null, Services: string[], Affected: string[]}} suspect */
 export function suspectHosts(page, { Nodes, Text, Since, Services, Affected }) {
-  const nodes = Nodes.map((node, place) => [place ? " and " : "", h("a", { href: page.link(["nodes", node]) }, name(node))]);
+  const nodes = Nodes.map((node, place) => [place ? " and " : "", page.linkTo("nodes", node)]);
   return h(
     "article",
     { key: "suspect hosts", class: "failing" },
     h("h2", null, state("failing", Nodes.length > 1 ? "The link between " : "The host "), nodes, " is degraded"),
     h("p", null, h("strong", null, "Likely root cause: "), Text, Since && [", since about ", minute(Since)], "."),
-    h("p", null, "Affected services: ", list([...Services, ...Affected], (service) => serviceLink(page, service)), "."),
+    h("p", null, "Affected services: ", list([...Services, ...Affected], (service) => page.linkTo("services", service)), "."),
   );
 }
 
@@ -115,7 +114,7 @@ function failingSince(minutes) {
   return { at: used[healthy + 1].At, isExact: healthy >= 0 };
 }
 
-/** Describe one service's problem in sentences. @param {Page} page @param {ServiceHealth} judged */
+/** Describe one service's problem in sentences. @param {Page} page @param {import("../core/health.js").ServiceHealth} judged */
 export function describe(page, judged) {
   const { Name: service, Role: role, Affected: affected, CausedBy: beyond, DeniedBy: denied } = judged;
   const { Overview: overview, Traffic: traffic } = page.answers.health;
@@ -125,7 +124,7 @@ export function describe(page, judged) {
   const calls = own.find(hasProblem) ?? own[0]; // there is a row for each protocol
   const suspect = byName(traffic?.Suspects, "Service")(service);
   const deniedRequests = byName(traffic?.DeniedRequests.filter((/** @type {any} */ row) => row.Severity !== "hint"), "Service")(service);
-  const link = (/** @type {string} */ one) => serviceLink(page, one);
+  const link = page.linkTo.bind(page, "services");
   const callers = affected.length > 0 && ["Affected callers: ", list(affected, link), ". "];
   if (deniedRequests) {
     return h(
