@@ -87,14 +87,16 @@ def container_rules(
     outbound_port: int = OUTBOUND_PORT,
     logs_refusals: bool = False,
     can_rewrite: bool = True,
+    is_held: bool = False,
 ) -> str:
-    """Return the `nft -f` script for a container. Raises ConfigError."""
+    """Return the `nft -f` script for a container. With `is_held`, new connections wait. Raises ConfigError."""
     near, redirect = sorted(reach.neighbours), f"{SYN} redirect to :{outbound_port}"
     listening = [f"{address} . {port}" for address in near for port in reach.neighbours[address]]
     direct = [f"{address} . {port}" for address, port in reach.direct]
     opened = sorted({*labels.open_ports, *labels.published_ports})
     log = log_statement() if logs_refusals else ""
     early = (
+        *[f"oif != lo {SYN} drop"] * is_held,
         *refusal_rules(reach.unavailable, log, reach.delayed),
         *(f"{ip} daddr . tcp dport @learned_{ip} accept" for ip in _FAMILIES if near),
         *by_family("daddr . tcp dport {} accept", sorted({*listening, *direct})),
@@ -108,6 +110,7 @@ def container_rules(
     )
     handshake = _handshake_rules(can_rewrite=can_rewrite)
     inbound = (
+        *[f"{SYN} drop"] * is_held,
         *set_rule("tcp dport {} accept", opened),
         *by_family("saddr . tcp sport {} ct direction reply accept", direct),
         *_guest_rules(labels, reach),

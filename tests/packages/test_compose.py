@@ -210,7 +210,7 @@ def test_neighbours_follow_networks_and_outlast_restarts(names):
 
 def test_check_reports_a_container_that_was_created_without_the_override(names):
     names.require("cd names && docker compose -f compose.yaml up -d apart")
-    names.eventually(CHECK, "names-apart-1 is not in the mesh")
+    names.eventually(CHECK, "it joined only after its start")
     names.require(f"cd names && {UP}")
 
 

@@ -16,7 +16,7 @@ pytestmark = pytest.mark.turn(0, of=3)
 UP = "docker compose up -d --remove-orphans"
 CHECK = "mesh check || true"
 STARTS = "docker inspect -f '{{.Id}} {{.State.StartedAt}}' $(docker ps -q)"
-GUEST = "docker compose -f compose.yaml run --rm -T"
+GUESTS = "cd shop && docker compose up -d {} && mesh compose add -override && docker compose up -d api"
 REGISTRY_ONLY = """{apiVersion: networking.istio.io/v1, kind: Sidecar, metadata: {name: job},
 spec: {workloadSelector: {labels: {app: shop-job}}, outboundTrafficPolicy: {mode: REGISTRY_ONLY}}}"""
 
@@ -115,7 +115,6 @@ def test_a_renamed_service_joins_and_its_old_rules_are_reported(host):
     host.require(f"cd shop && mesh compose add -override && {UP} && mesh intention create shop-job data-second")
     write(host, "egress.yaml", REGISTRY_ONLY)
     host.require("mesh apply -f egress.yaml")
-    assert "refused" in host.run(f"cd shop && {GUEST} job wget -qO- api")[1]
     define(host, "shop", api=page("api"), task=page("task"))
     host.eventually(f"cd shop && {UP}")
     assert host.require("docker inspect -f {{.HostConfig.Runtime}} shop-task-1") == "mesh"
@@ -167,17 +166,16 @@ def test_a_hook_reaches_its_neighbour_at_each_deployment(host):
 
 def test_a_named_service_admits_a_container_without_the_runtime_only_by_an_intention(host):
     define(host, "shop", api=page("api", service="named", port="80", allow="shop-job"), job=page("job"), cron=page("c"))
-    host.require(f"cd shop && mesh compose add -override && {UP} api")
-    assert host.require(f"cd shop && {GUEST} job wget -qO- api").endswith("api")
-    assert "refused" in host.run(f"cd shop && {GUEST} cron wget -qO- api")[1]
+    host.require(GUESTS.format("job cron"))
+    host.eventually(get("shop-job", "api"), "api")
+    assert "refused" in host.run(get("shop-cron", "api"))[1]
 
 
 def test_a_container_without_the_runtime_reaches_what_its_name_may(host):
     define(host, "shop", api=page("api"), job=page("job"), limited=page("limited", egress="api.example"))
-    host.require("cd shop && mesh compose add -override && docker compose up -d api")
-    assert host.require(f"cd shop && {GUEST} job wget -qO- api").endswith("api")  # at its first attempt
-    assert "refused" in host.run(f"cd shop && {GUEST} limited wget -qO- api")[1]
-    host.require("cd shop && docker compose -f compose.yaml up -d job")
+    host.require(GUESTS.format("job limited"))
+    assert host.require(get("shop-job", "api")) == "api"  # at its first attempt
+    assert "refused" in host.run(get("shop-limited", "api"))[1]
     host.eventually(CHECK, "shop-job-1 started without the runtime")
     for callee in ("shop-api", "api.example"):
         host.require(f"mesh intention create -deny shop-job {callee}")

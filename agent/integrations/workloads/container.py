@@ -58,6 +58,14 @@ _ENDING_SIGNALS: Final = signal.SIGKILL, signal.SIGINT, signal.SIGQUIT
 _DOCKER_DNS: Final = "127.0.0.11"
 
 
+class LateStart(msgspec.Struct, frozen=True, kw_only=True):
+    """The origin of a container that has started without the runtime. See `late_starts`."""
+
+    project: str
+    compose_service: str
+    advice: str  # how it gets the runtime
+
+
 class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's reports
     """The stored state of a container, so that the next process can adopt it. Fields are only added, with defaults."""
 
@@ -91,6 +99,7 @@ class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's 
     exposed_ports: tuple[int, ...] = ()
     crashes: CrashLoop = CrashLoop()
     captured: tuple[Address, ...] = ()
+    late: LateStart | None = None
     # Only PREVIOUS reads these two, after a rollback. Without them it would open UDP ports and change source addresses.
     closes_udp: bool = True
     is_earlier_service: bool = False
@@ -183,6 +192,7 @@ class Container:
         self.reach = Reachability()
         self.captured_digest = 0  # of its rules
         self.logs_refusals = False
+        self.is_held = False  # its program already runs, so its connections must wait for its enrollment
         self.config = Config()
         self._inspected: tuple[str, ...] = ()  # its interfaces
         self.early_status: int | None = None  # of the HEALTHCHECK, when Mesh last ran it during a restart
@@ -230,6 +240,7 @@ class Container:
             outbound_port=self.record.outbound_port,
             logs_refusals=self.logs_refusals,
             can_rewrite=self.network.can_rewrite,
+            is_held=self.is_held,
         )
 
     def follow_egress(self, status: WorkloadStatus | None) -> None:
@@ -433,6 +444,10 @@ class Container:
                 warnings.append(
                     f"suggested egress rules would use only {HOSTS_MAX} names of its /etc/hosts; shorten it"
                 )
+        if late := self.record.late:
+            warnings.append(
+                f"it joined only after its start, and gets no drain, for lack of the runtime; {late.advice}"
+            )
         if self.record.crashes.is_ongoing(time.time()):
             warnings.append(
                 f"it keeps crashing and restarting; see `{self.record.engine.lower()} logs {self.record.name}`"

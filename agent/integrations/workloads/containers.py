@@ -22,7 +22,7 @@ from agent.common.http.api_basics import ApiError
 from agent.integrations.workloads.agent_link import AgentLink, is_outage
 from agent.integrations.workloads.capabilities import Capabilities
 from agent.integrations.workloads.connectivity import Connectivity
-from agent.integrations.workloads.container import RECORDS, Container, Record, new_record, start_time
+from agent.integrations.workloads.container import RECORDS, Container, LateStart, Record, new_record, start_time
 from agent.integrations.workloads.container_lives import TEXT_CHARACTERS_MAX, ContainerLives, Subject
 from agent.integrations.workloads.container_monitor import ContainerMonitor
 from agent.integrations.workloads.deferred_starts import (
@@ -38,10 +38,11 @@ from agent.integrations.workloads.failed_calls import FailedCallReporter
 from agent.integrations.workloads.guests import Guests
 from agent.integrations.workloads.label_effects import LabelEffects
 from agent.integrations.workloads.label_keeper import LabelKeeper
+from agent.integrations.workloads.late_starts import LateStarts
 from agent.integrations.workloads.name_keeper import NameKeeper
 from agent.integrations.workloads.project_keeper import ProjectKeeper
 from agent.integrations.workloads.project_store import ProjectStore
-from agent.integrations.workloads.source import PROCESS
+from agent.integrations.workloads.source import PROCESS, TICK_S
 from agent.integrations.workloads.source_ip_defaults import with_default_source_ip
 from agent.system.error_isolation import (
     InternalFailure,
@@ -53,6 +54,7 @@ from agent.system.error_isolation import (
 )
 from agent.system.netns.broker import Broker
 from agent.system.netns.requests import Request, RequestHandler
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import Code, MeshError, ProtocolError, Refused, Unreachable
 from mesh.workloads.bypasses import bypass_problem
 from mesh.workloads.container_life import Cause, Phase, Start
@@ -68,6 +70,7 @@ START_S: Final = 295.0  # mesh-runtime waits for 300 s
 _REPLY_S: Final = 5.0
 _RESUME_RETRY_S: Final = 0.5
 _MANY_STARTS: Final = 8
+_TIMED_OUT: Final = "its enrollment timed out; see `journalctl -u mesh`"
 
 
 class Containers:
@@ -95,7 +98,8 @@ class Containers:
         docker, projects = self._engines["Docker"], ProjectStore(agent)
         self._store = projects
         self._repaired: object = None  # the inputs at the latest repair
-        self._guests = Guests(projects, agent, docker, self._running)
+        self._late = LateStarts(nursery, projects, docker, self._running, self._admit_late)
+        self._guests = Guests(projects, agent, docker, self._running, self._late)
         self._connectivity = Connectivity(agent, self._running, self._guests)
         self._monitor = ContainerMonitor(agent, self._lives, self._connectivity)
         self._names = NameKeeper(agent, self._engines, self._running, projects)
@@ -233,6 +237,23 @@ class Containers:
         with isolate(container.subject, "connecting it with its neighbours"):  # its own tasks repeat that
             await self._connectivity.join(container, deadline)
 
+    async def _admit_late(self, state: RuntimeState, late: LateStart) -> None:
+        """Enroll a container whose program already runs. Raises MeshError or OSError."""
+        docker, bundle, deadline = self._engines["Docker"], state.read_bundle(), trio.current_time() + START_S
+        details = await docker.describe(state, bundle.hosts_file())
+        record = await new_record(docker, state, bundle, details, self._agent.virtual_network)
+        record.late, container = late, Container(record)
+        container.is_held = True
+        with trio.move_on_at(deadline) as limit:
+            await self._enroll(container, bundle)
+        if limit.cancelled_caught:
+            raise Unreachable(_TIMED_OUT)
+        with isolate(container.subject, "connecting it with its neighbours"):
+            await self._connectivity.join(container, deadline)
+        container.is_held = False
+        with suppress(MeshError, OSError):  # it has exited, or else its own task repeats that
+            await container.set_rules(self._agent.virtual_network)
+
     async def _attempt(self, state: RuntimeState, deadline: float) -> Container:
         """Enroll a container, or record the failure and raise Refused."""
         engine, deferred = self._engines[state.engine], deferred_start(state.id)
@@ -250,7 +271,7 @@ class Containers:
                 start = Start.JOB if record.labels.is_one_off else start
                 await self._enroll(container := Container(record), bundle)
                 return container
-            raise Unreachable("its enrollment timed out; see `journalctl -u mesh`")
+            raise Unreachable(_TIMED_OUT)
         except (MeshError, OSError) as error:
             with self._lives.changing(state.id, Subject(engine=engine.name, name=name, service=service)) as life:
                 if is_alive(state.pid):
@@ -274,10 +295,13 @@ class Containers:
             container.set_interfaces(tuple(sorted(container.network.interfaces())))
             container.scan()
             await container.set_rules(self._agent.virtual_network)
+            if container.is_held:
+                with suppress(OSError):  # without ctnetlink, its very first attempts may be refused
+                    container.network.forget_attempts()
             self._broker.add(container.namespace, container.network.descriptor)
             await self._register(container)
             problem = bypass_problem(container.record.bypasses, labels.meta, is_container=True)
-            if problem and container.egress.mode == "enforce":
+            if problem and container.egress.mode == "enforce" and not container.record.late:  # which gets a warning
                 raise Refused(problem)
             await container.set_rules(self._agent.virtual_network)
             await self._names.write(container)  # this also updates its project's record
@@ -391,10 +415,26 @@ class Containers:
             nursery.start_soon(self._connectivity.follow_rules, container)
             if record.labels.is_automatic or record.labels.ports:
                 nursery.start_soon(self._connectivity.follow_listeners, container)
+            if record.late:
+                nursery.start_soon(self._cancel_on_leaving, record.late, nursery.cancel_scope)
             await trio.lowlevel.wait_readable(container.process)
             nursery.cancel_scope.cancel()
+        if record.late and self._late.has_left(record.late):
+            await retry_on_error(container.subject, "releasing it", self._release, container)
         await retry_on_error(container.subject, "removing it", self._remove, container)
         container.close()
+
+    async def _cancel_on_leaving(self, late: LateStart, scope: trio.CancelScope) -> None:
+        await poll_on_ticks(partial(self._late.has_left, late), TICK_S)
+        scope.cancel()
+
+    async def _release(self, container: Container) -> None:
+        """Leave a running container as it would be without Mesh."""
+        await container.network.remove_rules()
+        with suppress(MeshError, OSError):  # it has exited
+            container.network.unroute_virtual_ips()
+            container.note_signal("KILL")  # so that its exit is no crash
+            await container.names.write({}, container.virtual_network)
 
     async def _remove(self, container: Container) -> None:
         record = container.record
@@ -406,7 +446,7 @@ class Containers:
             self._agent.remove(container.workload_id)
             self._watch_successor(container)
             (RECORDS / f"{record.id}.json").unlink(missing_ok=True)
-            _LOG.info("container %s has exited", record.name)
+            _LOG.info("container %s has %s", record.name, "left the mesh" if record.late else "exited")
 
 
 def _cause_of(error: MeshError | OSError) -> Cause:

@@ -121,6 +121,7 @@ class _State(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     restarting: bool = False  # by its policy; during that start, `exit_code` is still the previous run's
     oom_killed: bool = msgspec.field(name="OOMKilled", default=False)
     pid: int = 0
+    started_at: datetime = datetime.fromtimestamp(0, UTC)
     error: str = ""
     health: _Health | None = None
 

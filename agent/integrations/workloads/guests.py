@@ -1,4 +1,4 @@
-"""Finds the guests: the containers of added projects that run without the runtime, as with `-f` or as a hook.
+"""Finds the guests: the containers of added projects that run without the runtime, and that `late_starts` leaves alone.
 
 Their neighbours admit them by address. Docker reports a start only afterwards, so those neighbours drop a SYN from an
 address that is not known yet, instead of refusing it. The guest's kernel repeats that SYN after a second.
@@ -16,6 +16,7 @@ from msgspec.structs import replace
 from agent.integrations.workloads.agent_link import AgentLink
 from agent.integrations.workloads.container import Container, instance_meta
 from agent.integrations.workloads.engine import Details, Engine, Summary
+from agent.integrations.workloads.late_starts import LateStarts
 from agent.integrations.workloads.project_store import ProjectStore
 from agent.integrations.workloads.source import TICK_S
 from agent.system.error_isolation import is_backing_off, isolate
@@ -48,11 +49,12 @@ class Guests:
         agent: AgentLink,
         docker: Engine,
         running: Mapping[str, Container],
+        late: LateStarts,
     ) -> None:
+        self._late = late
         self._store, self._agent, self._docker, self._running = store, agent, docker, running
         self._guests: dict[str, _Guest] | None = None  # None until the first list
         self._strangers: tuple[str, ...] = ()  # the interfaces of all other containers without the runtime
-        self._details: dict[str, Details] = {}
         self._reports: dict[str, tuple[str, str]] = {}  # the project and the text, by ID
         self._event = trio.Event()
 
@@ -120,15 +122,16 @@ class Guests:
             if not former.pop(guest_id).is_hook:  # Compose keeps only a hook that has failed
                 self._reports.pop(guest_id, None)
         self._reports = {key: report for key, report in self._reports.items() if key in listed}
-        self._details = {key: details for key, details in self._details.items() if key in active}
         guests, strangers = {}, list[str]()
         for key, summary in active.items():
             if key in self._running:
                 continue
             guest = None
             if (summary.labels or {}).get(COMPOSE_PROJECT) in self._store.records:
-                details = self._details[key] = self._details.get(key) or await self._docker.inspect(key)
+                details = await self._docker.inspect(key)  # it may have restarted since the last list
                 if details.host_config.runtime == RUNTIME:  # it has just exited, or its start is deferred
+                    continue
+                if await self._late.take(summary, details):
                     continue
                 guest = await self._as_guest(summary, details)
             if guest:

@@ -13,7 +13,7 @@ import trio
 
 from agent.system.net.connections import reset_connections
 from agent.system.net.listening import Listener, listeners
-from agent.system.net.netlink import NETFILTER, Channel, attribute, attribute_list, attributes, query
+from agent.system.net.netlink import NETFILTER, Channel, attribute, attribute_list, attributes, command, query
 from agent.system.net.nft import can_rewrite, for_kernel, list_table, run_nft
 from agent.system.net.routes import (
     add_fallback_route,
@@ -35,6 +35,9 @@ _GET_GENERATION: Final = 10 << 8 | 16  # NFNL_SUBSYS_NFTABLES, NFT_MSG_GETGEN
 _GENERATION: Final = 1  # NFTA_GEN_ID
 _GET_ELEMENTS: Final = 10 << 8 | 13  # NFT_MSG_GETSETELEM
 _ELEMENTS: Final = 3  # NFTA_SET_ELEM_LIST_ELEMENTS
+_DELETE_CONNECTIONS: Final = 1 << 8 | 2  # NFNL_SUBSYS_CTNETLINK, IPCTNL_MSG_CT_DELETE
+# CTA_STATUS and CTA_STATUS_MASK: neither IPS_SEEN_REPLY nor IPS_DST_NAT
+_UNANSWERED: Final = attribute(3, bytes(4)) + attribute(26, (0x22).to_bytes(4))
 _INET: Final = bytes((1, 0, 0, 0))  # nfgenmsg with NFPROTO_INET
 
 
@@ -162,6 +165,12 @@ class Network:
     async def reset_connections(self) -> int:
         """Reset the connections with other hosts, except those of the proxy. Return their number."""
         return await self._call(lambda: reset_connections(SOCKET_MARK))
+
+    def forget_attempts(self) -> None:
+        """Make conntrack forget the connections without a response, so that a repeated SYN can be redirected."""
+        with enter_namespace(self.descriptor):
+            for family in (socket.AF_INET, socket.AF_INET6):  # version 1 of nfgenmsg makes the family a filter
+                command(NETFILTER, _DELETE_CONNECTIONS, bytes((family, 1, 0, 0)) + _UNANSWERED)
 
     def _set_rules(self, script: str, version: str) -> bool:
         is_repeated = version == self._script
