@@ -315,9 +315,23 @@ def guards_upstreams(script: str) -> bool:
 
 def upstream_commands(table: str, ports: Iterable[int]) -> str:
     """Return the commands that replace the guarded upstream ports in a table. Raises ConfigError."""
+    return _port_commands(f"inet {table} upstream_ports", ports)
+
+
+def lists_listeners(script: str) -> bool:
+    """Return whether a script has the set that `listener_commands` change."""
+    return "@listening_ports" in script
+
+
+def listener_commands(table: str, ports: Iterable[int]) -> str:
+    """Return the commands that replace the known other ports in a table. Raises ConfigError."""
+    return _port_commands(f"inet {table} listening_ports", ports)
+
+
+def _port_commands(port_set: str, ports: Iterable[int]) -> str:
     require_between("port", (ordered := sorted(ports)), 1, 65535)
-    additions = set_rule(f"add element inet {table} upstream_ports {{}}\n", ordered)
-    return f"flush set inet {table} upstream_ports\n{''.join(additions)}"
+    additions = set_rule(f"add element {port_set} {{}}\n", ordered)
+    return f"flush set {port_set}\n{''.join(additions)}"
 
 
 def probe_address(port: int) -> str:
@@ -395,6 +409,8 @@ def _other_ports_guard(redirection: Redirection) -> str:
 
     With TCP Fast Open, the kernel accepts a SYN at once, and its SYN-ACK has no user. Such a SYN is therefore
     dropped, and repeated without its cookie, unless a normal handshake has shown that the port is open.
+
+    A SYN-ACK with a SYN cookie has no user either, so root's process also lists the ports in `listening_ports`.
     """
     text = ""
     if redirection.open_ports:
@@ -407,16 +423,17 @@ def _other_ports_guard(redirection: Redirection) -> str:
     for name, timeout_s in (("closed_ports", _CLOSED_S), ("fast_open_ports", _FAST_OPEN_S)):
         settings = f"typeof tcp sport; flags dynamic, timeout; timeout {timeout_s}s; size {_LEARNED_MAX};"
         text += f"    set {name} {{ {settings} }}\n"
+    text += "    set listening_ports { typeof tcp dport; }\n"
     (response,) = set_rule(f"{SYN_ACK} oif != lo meta skuid @closed_users tcp sport != {{}}", sorted(ALWAYS_DIRECT))
     response += " tcp sport != @open_ports" if redirection.open_ports else ""
     withhold = f"{response} update @closed_ports {{ tcp sport }} reject with tcp reset"
-    refuse = f"{SYN} iif != lo tcp dport @closed_ports reject with tcp reset"
+    refusals = (f"{SYN} iif != lo tcp dport @{kind}_ports reject with tcp reset" for kind in ("closed", "listening"))
     learn = f"{SYN_ACK} oif != lo meta skuid >= 0 update @fast_open_ports {{ tcp sport }}"
     require_handshake = f"{SYN} iif != lo {_HAS_COOKIE} tcp dport != @fast_open_ports drop"
     return (
         text
         + chain("other_listeners", "type filter hook output priority -1", withhold, learn)
-        + chain("other_callers", "type filter hook input priority -1", refuse, require_handshake)
+        + chain("other_callers", "type filter hook input priority -1", *refusals, require_handshake)
     )
 
 
@@ -508,6 +525,12 @@ def redirection_of(proxy_id: str, listing: bytes) -> Redirection:
         )
     except (msgspec.MsgspecError, ValueError, ConfigError) as error:
         raise ConfigError(f"the nftables table of {proxy_id} was changed by hand: {error}") from error
+
+
+def listed_ports(listing: bytes) -> frozenset[int]:
+    """Return the ports of `listener_commands` in a listing that `redirection_of` has accepted."""
+    sets = (item.set for item in msgspec.json.decode(listing, type=_Listing).items if item.set is not None)
+    return _numbers(port for found in sets if found.name == "listening_ports" for port in found.elements)
 
 
 def _numbers(elements: Iterable[int | str | _Networks]) -> frozenset[int]:

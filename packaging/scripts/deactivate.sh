@@ -10,7 +10,7 @@ if [ -d /run/systemd/system ]; then
     # First, while the program exists: rules that remain would send applications' traffic to a closed port.
     systemctl stop 'mesh-redirect@*' || true
     mesh redirect-traffic -remove >/dev/null 2>&1 || true # a unit that still waited for its sidecar removes nothing
-    systemctl --quiet disable mesh-redirect@.service || true
+    systemctl --quiet disable mesh-redirect@.service mesh-redirections.service || true
     systemctl --quiet disable --now mesh-check.timer mesh-catch-up.service mesh-closed-ports.service || true
     if [ -e /etc/mesh.d/workloads.json ]; then
         mesh workloads leave -yes || echo "Delete the remaining lines with 'runtime: mesh' from your Compose files." >&2

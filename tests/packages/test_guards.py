@@ -273,6 +273,12 @@ def test_a_redirection_returns_until_it_is_removed_or_its_unit_is_stopped():
         start_unit(host, "other", "User=daemon\nExecStart=sleep infinity")
         host.require("mesh service add other -unit other")
         lose_rules(host, "nft flush ruleset")
+        before = host.require(f"{SHOW} && mesh service remove other >/dev/null 2>&1")
+        host.reboot()
+        host.eventually("systemctl is-active basic.target")
+        assert host.require(SHOW) == before
+        lose_rules(host, "nft flush ruleset")
+        host.require("mesh redirect-traffic -remove -service=shop && ! systemctl is-enabled mesh-redirections")
         host.reboot()
         host.eventually("systemctl is-active mesh-workloads")
         assert "shop" not in remaining_after_a_flush(host)

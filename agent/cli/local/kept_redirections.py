@@ -4,9 +4,11 @@ A redirection in another network namespace, or on a host without systemd, has no
 """
 
 from collections.abc import Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
+from typing import Final
 
 import click
+from msgspec.structs import replace
 
 from agent.cli.local import nftables, stored_redirections
 from agent.cli.setup.own_units import ROOT_UNIT
@@ -14,6 +16,8 @@ from agent.integrations.workloads import redirection_records
 from agent.integrations.workloads.systemd import run_program
 from mesh.errors import ConfigError, MeshError
 from mesh.redirection import Redirection, proxy_id_of, table_name
+
+_BOOT_UNIT: Final = "mesh-redirections.service"
 
 
 def install(redirection: Redirection, virtual_network: str) -> None:
@@ -36,14 +40,43 @@ def remove(proxy_id: str) -> list[str]:
     with _records() as has_records:
         installed = nftables.installed_redirections()
         recorded = filter(None, map(proxy_id_of, redirection_records.recorded() if has_records else ()))
-        known = dict.fromkeys((*installed, *recorded))
+        known = dict.fromkeys((*installed, *recorded, *(stored_redirections.kept() if has_records else ())))
         removed = [known_id for known_id in known if proxy_id in ("", known_id)]
         for removed_id in removed:
             if has_records:
                 redirection_records.forget(table_name(removed_id))
             if removed_id in installed:
                 nftables.remove(removed_id)
+    for removed_id in removed:
+        _set_kept(removed_id, is_kept=False)
+    if removed:
+        update_boot_unit()
     return removed
+
+
+def keep_unbound(proxy_id: str) -> None:
+    """Have each boot restore the installed rules of an earlier release, unless a unit has installed them."""
+    if not redirection_records.is_bound(table_name(proxy_id)):
+        _set_kept(proxy_id, is_kept=True)
+
+
+def _set_kept(proxy_id: str, *, is_kept: bool) -> None:
+    stored = None
+    with suppress(click.ClickException):  # no boot can restore it
+        stored = stored_redirections.load(proxy_id)
+    if stored and stored.is_kept != is_kept:
+        stored_redirections.store(proxy_id, replace(stored, is_kept=is_kept))
+
+
+def update_boot_unit() -> None:
+    """Enable the unit that restores redirections at boot while there are any, or print a warning."""
+    if stored_redirections.is_restorable():
+        is_needed = bool(stored_redirections.kept())
+        try:
+            run_program("systemctl", "enable" if is_needed else "disable", "--no-reload", _BOOT_UNIT)
+        except (MeshError, OSError) as error:
+            if is_needed:
+                click.echo(f"Warning: nothing restores the rules after a reboot: {error}", err=True)
 
 
 def stop_waiting_units(service: str) -> None:

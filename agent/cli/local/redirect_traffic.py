@@ -105,7 +105,7 @@ _PORT = click.IntRange(0, 65535)
 @click.option("-yes", is_flag=True, help="Do not ask about clients that lose access.")
 @click.option("-show", is_flag=True, help="Show the installed redirections.")
 @click.option("-remove", is_flag=True, help="Remove this service's redirection, or all of them if no service is given.")
-@click.option("-restore", type=click.Choice(["early", "current", "upgrade"]), hidden=True)
+@click.option("-restore", type=click.Choice(["boot", "early", "current", "upgrade"]), hidden=True)
 @reset_flag
 @api_flags
 @format_flag
@@ -128,9 +128,8 @@ def redirect_traffic(
     loopback, the agent's connections to other agents, and connections that are already open. Ports that are not
     specified come from the local agent. The -only-uid and -exclude-* flags may be repeated.
 
-    Running the command again changes only what its flags name. If a
-    firewall deletes the rules, mesh-workloads.service restores them. A reboot removes them, unless the unit
-    mesh-redirect@SERVICE is enabled. The command needs root and nftables.
+    Running the command again changes only what its flags name. If a firewall deletes the rules,
+    mesh-workloads.service restores them. So does each boot, until -remove. The command needs root and nftables.
     """
     require_linux("redirect-traffic")
     if service and not proxy_id:
@@ -151,7 +150,12 @@ def redirect_traffic(
                 _upgrade(installed_id, rules)
             elif rules is not None and nftables.has_typed_sets(installed_id):
                 _install(rules, Flags(virtual_ip_cidr=nftables.installed_virtual_network(installed_id)))
+            kept_redirections.keep_unbound(installed_id)
+        kept_redirections.update_boot_unit()
         kept_redirections.start_restorer()
+        return
+    if restore == "boot":
+        _restore_kept(output_format)
         return
     if not proxy_id:
         raise click.UsageError("specify the service, as in -service web")
@@ -159,6 +163,17 @@ def redirect_traffic(
     if restore and service and not dry_run:
         kept_redirections.bind(proxy_id, service)
     _redirect(proxy_id, flags, restore, output_format, yes=yes, dry_run=dry_run)
+
+
+def _restore_kept(output_format: str) -> None:
+    failures = []
+    for proxy_id in stored_redirections.kept():
+        try:
+            _redirect(proxy_id, Flags(), "early", output_format, yes=True, dry_run=False)
+        except click.ClickException as error:  # the other sidecars must still get their rules
+            failures.append(f"cannot restore the redirection to {printable(proxy_id)}: {error.message}")
+    if failures:
+        raise click.ClickException("\n".join(failures))
 
 
 def _redirect(
@@ -194,9 +209,12 @@ def _redirect(
         kept_redirections.start_restorer()
         only, excluded = (_texts(_user_ids(users)) for users in (flags.only_uid, flags.exclude_uid))
         sidecar = flags.proxy_uid and updated.found.proxy_uid  # names may need a directory service, which starts later
-        updated = replace(updated, given=replace(flags, only_uid=only, exclude_uid=excluded, proxy_uid=sidecar))
+        given = replace(flags, only_uid=only, exclude_uid=excluded, proxy_uid=sidecar)
+        updated = replace(updated, given=given, is_kept=True)
     if updated != stored:
         stored_redirections.store(proxy_id, updated)
+    if not restore:
+        kept_redirections.update_boot_unit()
     print_redirections({proxy_id: wanted}, output_format)
     if updated.found.proxy_uid == "0" and not wanted.only_users:
         click.echo("Warning: the sidecar runs as root, so root's outbound connections are not redirected.", err=True)

@@ -1,4 +1,4 @@
-"""The flags of `mesh redirect-traffic`, stored for the units mesh-redirect@ and mesh-redirect-early@.
+"""The flags of `mesh redirect-traffic`, stored for the units that restore its rules at boot.
 
 They outlive `-remove`, because a unit that is still enabled would otherwise redirect every user at the next boot.
 """
@@ -12,7 +12,7 @@ import msgspec
 
 from agent.system.files import replace_file, sync_folder
 from agent.system.init_system import has_systemd
-from mesh.redirection import table_name
+from mesh.redirection import proxy_id_of, table_name
 
 FOLDER: Final = Path("/var/lib/mesh-redirect")  # not the agent's, whose user must not choose firewall rules
 
@@ -48,6 +48,7 @@ class Stored(msgspec.Struct, frozen=True, kw_only=True):
     application_users: frozenset[int] = frozenset()
     upstream_ports: frozenset[int] = frozenset()
     is_strict_by_default: bool = False  # otherwise, omitted flags leave IPv6 and the other ports alone
+    is_kept: bool = False  # a command has installed the rules, so each boot restores them until they are removed
 
 
 def is_restorable() -> bool:
@@ -73,6 +74,17 @@ def load(proxy_id: str) -> Stored | None:
     if stored.is_strict_by_default:
         return stored
     return msgspec.structs.replace(stored, given=stored.given.over(Flags(ipv6=False, open_other_ports=True)))
+
+
+def kept() -> list[str]:
+    """Return the sidecars whose rules each boot restores, and those whose file is damaged."""
+    found = []
+    for proxy_id in filter(None, (proxy_id_of(path.name) for path in sorted(FOLDER.glob("*")))):
+        with suppress(click.ClickException):
+            if not ((stored := load(proxy_id)) and stored.is_kept):
+                continue
+        found.append(proxy_id)
+    return found
 
 
 def store(proxy_id: str, stored: Stored) -> None:

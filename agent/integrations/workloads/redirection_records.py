@@ -90,6 +90,11 @@ def bind(table: str, unit: str) -> None:
         _path(table, _UNIT_SUFFIX).unlink(missing_ok=True)
 
 
+def is_bound(table: str) -> bool:
+    """Return whether a table's record lasts only while a unit runs."""
+    return _path(table, _UNIT_SUFFIX).exists()
+
+
 def forget(table: str) -> None:
     """Delete a table's record, if it exists. Raises OSError."""
     for suffix in (_SUFFIX, _UPDATE_SUFFIX):

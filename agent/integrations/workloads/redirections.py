@@ -1,6 +1,6 @@
 """Restores the rules of plain processes after another program, such as the firewall, has deleted them.
 
-The kernel reports each change of the host's rules, so this task never wakes up on an idle host.
+The kernel reports each change of the host's rules, so this task polls only the listeners of closed other ports.
 """
 
 import errno
@@ -12,10 +12,12 @@ from typing import Final, NoReturn
 import trio
 
 from agent.integrations.workloads import redirection_records
+from agent.integrations.workloads.redirected_listeners import RedirectedListeners
 from agent.integrations.workloads.redirected_upstreams import UpstreamFollowers
 from agent.integrations.workloads.source import TICK_S
 from agent.system.logs.repeats import OutageLog
 from agent.system.net.netlink import NETFILTER, open_socket
+from agent.system.ticks import poll_on_ticks
 from mesh.errors import ConfigError
 
 _LOG = logging.getLogger("mesh.workloads")
@@ -27,7 +29,7 @@ _QUEUE_BYTES: Final = 4096  # one notification is enough, so the kernel may drop
 
 async def keep_redirections(followers: UpstreamFollowers) -> NoReturn:
     """Check the redirections now, and after each change of the host's rules, at most once in a tick."""
-    outage = OutageLog(_LOG, logging.ERROR)
+    outage, listeners = OutageLog(_LOG, logging.ERROR), RedirectedListeners()
     with ExitStack() as stack:
         try:
             changes = stack.enter_context(open_socket(NETFILTER))
@@ -45,16 +47,29 @@ async def keep_redirections(followers: UpstreamFollowers) -> NoReturn:
             await trio.sleep_forever()
         while True:
             _discard_notifications(changes)
-            if problems := await _restore_all(followers):
+            if problems := await _restore_all(followers, listeners):
                 outage.fail("; ".join(problems))
             else:
                 outage.end()
             await trio.sleep(TICK_S)
             if not problems:
-                await trio.lowlevel.wait_readable(changes)
+                await _await_change(changes, listeners)
 
 
-async def _restore_all(followers: UpstreamFollowers) -> list[str]:
+async def _await_change(changes: socket.socket, listeners: RedirectedListeners) -> None:
+    async with trio.open_nursery() as nursery:
+
+        async def poll_listeners() -> None:
+            await poll_on_ticks(listeners.is_outdated, TICK_S)
+            nursery.cancel_scope.cancel()
+
+        if listeners.listed:
+            nursery.start_soon(poll_listeners)
+        await trio.lowlevel.wait_readable(changes)
+        nursery.cancel_scope.cancel()
+
+
+async def _restore_all(followers: UpstreamFollowers, listeners: RedirectedListeners) -> list[str]:
     """Restore each missing table, and return the failures."""
     problems = []
     for table in redirection_records.recorded():
@@ -66,6 +81,7 @@ async def _restore_all(followers: UpstreamFollowers) -> list[str]:
             problems.append(f"cannot restore {subject}, retrying: {error}")
     try:
         await followers.refresh()
+        await listeners.refresh()
     except (ConfigError, OSError) as error:
         problems.append(f"cannot read the records of redirections, retrying: {error}")
     return problems
