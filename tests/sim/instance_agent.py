@@ -60,12 +60,14 @@ class Agent:
         self.checks = dict(self.stored_checks)
         for service in SERVICES:
             self.instances.load(service, former.records(service))
+        holds = self.instances.stored_holds()
         for workload_id in self.entries:
             self.note_port(workload_id)
         for service_id, service in self.applications.items():
             time_s = self.registered_at[service_id]
             self.core.receive_service(service_id, service, restored_sequence(time_s), time_s, is_replaceable=True)
         self.core.restore_crashes()
+        self.core.restore_holds(holds, self.now)
 
     def deliver(self):
         self.serving, self.knows_rules = set(self.entries), True

@@ -22,8 +22,10 @@ from mesh.model.check import SERVICE_MAINTENANCE_PREFIX
 from mesh.model.host_workloads import WorkloadFailure, WorkloadSpec, health_check_id
 from mesh.notifications import RUNS, History, Problem, after_run
 from mesh.workloads.lifecycle.applications import SUPERSEDED_MAX, Applications, RunEnds
+from mesh.workloads.lifecycle.holds import AGENT_START_S
 from mesh.workloads.lifecycle.host_workloads import HostWorkloads
 from mesh.workloads.lifecycle.planner import Planner
+from mesh.workloads.lifecycle.restart import SUCCESSOR_S
 from tests.sim.instance_agent import SERVICES, Agent, version_of
 
 SEEDS = range(*map(int, os.environ.get("INSTANCE_SEEDS", "0:50").split(":")))
@@ -453,6 +455,28 @@ def test_no_call_is_held_for_an_only_instance_that_may_register_as_a_replica(tag
     world.drain(world.running["shop-1"])
     listed_after(world)
     assert (world.agent.core.holds.of("shop-1") is not None) == is_held
+
+
+@pytest.mark.parametrize("has_successor", [True, False])
+def test_the_next_agent_holds_calls_until_the_successor_listens_or_fails_to_start(has_successor):
+    world = shop_world()
+    world.start("shop-1")
+    world.listen("shop-1")
+    listed_after(world)
+    world.stop("shop-1")
+    listed_after(world)
+    held = {*world.agent.held}
+    world.restart_agent("")
+    listed_after(world)
+    assert world.agent.held == held != set()
+    if has_successor:
+        world.start("shop-1")
+        world.listen("shop-1")
+        listed_after(world)
+    world.agent.core.handle_timer(world.agent.now + (0 if has_successor else AGENT_START_S + SUCCESSOR_S))
+    world.agent.flush()
+    assert world.agent.held == set()
+    assert not any(record.held_ports for record in world.agent.instances.records("shop"))
 
 
 def test_a_runs_two_registrations_stay_listed_if_the_agent_restarts_between_them():

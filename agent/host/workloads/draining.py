@@ -61,6 +61,7 @@ class Drains:
         core.receive_stop(workload_id, drained_at, trio.current_time())
         self._driver.flush()
         if core.holds.of(workload_id):
+            self._host.records.save_instances()
             with trio.move_on_after(WORKERS_S):
                 await self._read_reports(workload_id)
                 await self._wait_for_hold(workload_id)

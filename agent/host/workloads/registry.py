@@ -117,11 +117,14 @@ class Workloads:
 
     def attach_restored(self) -> None:
         """Attach the previous agent's workloads to their records, and create the records that are missing."""
+        holds = self.records.instances.stored_holds()
         for service in self._host.state.services():
             workload_id = service.service_id.removesuffix(ASIDE_SUFFIX)
             if service.service in self.records.by_name or self._host.sidecars.was_served(workload_id + SIDECAR_SUFFIX):
                 self._executor.store_record(workload_id)
         self._core.restore_crashes()
+        self._core.restore_holds(holds, trio.current_time())
+        self.driver.flush()
         self.driver.has_restored = True
 
     def follow_leaf(self, name: str, leaf: Leaf) -> None:

@@ -27,6 +27,7 @@ from mesh.workloads.lifecycle.instances import Hold, HostInstances, Instance
 from mesh.workloads.lifecycle.outputs import Effect, FailCheck, HurryCheck, Log, MirrorChecks, SetHandshakes, SetHold
 from mesh.workloads.lifecycle.restart import Outcome, Phase, Process, Restart, dependencies
 
+AGENT_START_S: Final = 5.0  # from loading the records until root's process can report a successor
 _USUAL_OUTCOMES: Final = Outcome.READY, Outcome.NO_SUCCESSOR
 
 
@@ -74,6 +75,14 @@ class Holds:
             self._emit(Log(text=text))
             self._instances.begin_hold(instance, process, settings, now)
         self.publish(workload_id, now)
+
+    def resume(self, instance: Instance, ports: Iterable[int], now: float) -> None:
+        """Continue the previous agent's hold. systemd starts a unit only after the agent, if both restart together."""
+        stopped = Process(id="", listening=frozenset(ports))
+        self._instances.begin_hold(instance, stopped, self._host.settings(instance.workload_id), now)
+        self._instances.observe(instance, None, now)
+        self.expect_successor(instance.workload_id, now + AGENT_START_S)
+        self.publish(instance.workload_id, now)
 
     def _may_return_as_replica(self, instance: Instance) -> bool:
         """Patroni starts even an only instance as a replica, and registers that before it promotes it."""

@@ -9,7 +9,7 @@ executes `next_write` until that returns None, and reports each result. Only one
 two runs must not choose the same port. After each call, the driver also executes `effects`.
 """
 
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from enum import Enum, auto
 from itertools import count
@@ -215,6 +215,13 @@ class HostWorkloads:
             failure = WorkloadFailure(kind="container", name=name, service=service, reason=crash.reason, crashed=True)
             self._list_failure(crash.report_id, failure)
 
+    def restore_holds(self, stored: Mapping[int, Sequence[int]], now: float) -> None:
+        """Continue the holds from `HostInstances.stored_holds`, once the registered runs have their records."""
+        for workload_id, instance in self.instances.registered.items():
+            if ports := stored.get(instance.record.port):
+                self._workload(workload_id)
+                self.holds.resume(instance, ports, now)
+
     # ---- changes in the agent
 
     def receive_service(
@@ -258,7 +265,8 @@ class HostWorkloads:
         self.due |= {instance.workload_id: None for instance in instances if instance.workload_id in self._workloads}
 
     def _hold_ended(self, workload_id: str) -> None:
-        self._workload(workload_id).reported = ()
+        workload = self._workload(workload_id)
+        workload.reported, workload.needs_record = (), True
 
     # ---- writes
 

@@ -43,6 +43,7 @@ class InstanceRecord(msgspec.Struct, frozen=True, kw_only=True):
     maintenance: str = ""  # the operator's reason
     crash: Crash | None = None
     description: Description | None = None  # of a unit that registers itself
+    held_ports: tuple[int, ...] = ()  # of a restart whose calls wait; only for the next agent
 
     @property
     def is_marked(self) -> bool:
@@ -58,7 +59,7 @@ class CallerView(msgspec.Struct, frozen=True, kw_only=True):
 
 @dataclass(frozen=True, kw_only=True)
 class Hold:
-    """The wait of new calls for an instance's next run. It is not stored, so the next agent releases them."""
+    """The wait of new calls for an instance's next run. The next agent resumes it from its ports."""
 
     restart: Restart
     settings: ProxySettings
@@ -86,6 +87,11 @@ class Instance:
     def is_occupied(self) -> bool:
         return bool(self.workload_id) and not self.has_exited
 
+    @property
+    def stored(self) -> InstanceRecord:
+        ports = self.hold.restart.ports if self.hold and self.hold.restart.holds_calls else ()
+        return replace(self.record, held_ports=tuple(sorted(ports)))
+
 
 class HostInstances:
     """All instances. `registered` has those with a run, by its workload ID."""
@@ -101,7 +107,11 @@ class HostInstances:
         return self._by_service.get(service, [])
 
     def records(self, service: str) -> tuple[InstanceRecord, ...]:
-        return tuple(instance.record for instance in self.of_service(service))
+        return tuple(instance.stored for instance in self.of_service(service))
+
+    def stored_holds(self) -> dict[int, tuple[int, ...]]:
+        """Return the held ports in the loaded records, by sidecar port."""
+        return {instance.record.port: instance.record.held_ports for instance in self if instance.record.held_ports}
 
     def description(self, service: str, name: str) -> Description | None:
         return next((record.description for record in self.records(service) if record.name == name), None)
