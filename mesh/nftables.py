@@ -53,7 +53,12 @@ LOG_OPTION: Final = {"CONFIG_NFT_LOG": f"log group {LOG_GROUP}"}  # containers a
 
 def chain(name: str, hook: str, *rules: str) -> str:
     """Return a base chain. `hook` is its type, hook and priority."""
-    return f"    chain {name} {{\n" + "".join(f"        {line}\n" for line in (f"{hook};", *rules)) + "    }\n"
+    return regular_chain(name, f"{hook};", *rules)
+
+
+def regular_chain(name: str, *rules: str) -> str:
+    """Return a chain to which other chains jump."""
+    return f"    chain {name} {{\n" + "".join(f"        {rule}\n" for rule in rules) + "    }\n"
 
 
 def set_rule(template: str, elements: Iterable[object]) -> list[str]:

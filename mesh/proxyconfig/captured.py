@@ -19,6 +19,12 @@ def captured_addresses(config: SidecarConfig) -> tuple[Address, ...]:
     return tuple(sorted(found))
 
 
+def captured_hosts(config: SidecarConfig, service: str) -> tuple[str, ...]:
+    """Return the addresses at which a workload's rules redirect some port of a service's instances."""
+    own = (listener for listener in config.outbound if listener.is_discovered and listener.service == service)
+    return tuple(sorted({listener.bind_address for listener in own}))
+
+
 def diverted_names(own_hosts: Mapping[str, Sequence[str]], names: Mapping[str, str], config: SidecarConfig) -> set[str]:
     """Return the names whose entries in a workload's own hosts file lead past the service of that name.
 

@@ -6,6 +6,8 @@ packet priority, which survives loopback. Only a privileged process can set such
 
 Each service has its own tag, so its units and commands on one host reach each other without a sidecar. A tag derives
 from the name, because both tables set and test it, and they are replaced one after the other.
+
+No sidecar carries UDP. A unit's UDP sockets therefore admit replies, and its service's other instances by address.
 """
 
 import hashlib
@@ -14,9 +16,10 @@ from typing import Final
 
 import msgspec
 
-from mesh.nftables import IS_FOREIGN, SYN, chain, set_rule
+from mesh.nftables import IS_FOREIGN, SYN, by_family, chain, regular_chain, set_rule
 
-ENTRY: Final = f"{SYN} jump other_ports"  # for an input chain
+_UDP: Final = "meta l4proto udp"
+ENTRIES: Final = f"{SYN} jump other_ports", f"{_UDP} jump other_udp_ports"  # for an input chain
 _SIDECAR_TAG: Final = "7fff:1"
 IS_FROM_SIDECAR: Final = f"iif lo meta priority {_SIDECAR_TAG}"  # or from one of the agent's health checks
 _AFTER_GUARDS: Final = "type filter hook output priority 1000000"  # which test IS_FOREIGN
@@ -32,28 +35,33 @@ class GuardedUnit(msgspec.Struct, frozen=True, kw_only=True):
     listeners: tuple[str, ...]  # empty if its other ports are open
     exempt: tuple[int, ...]  # its service's ports, which have their own rules, and its open ports
     served: tuple[tuple[int, str], ...]  # the other ports of its sidecar, each with the address that this reaches
+    udp_sockets: tuple[str, ...] = ()  # like `listeners`
+    open_udp: tuple[int, ...] = ()
+    peers: tuple[str, ...] = ()  # the addresses of its service's other hosts
 
 
 def guard_chains(units: Sequence[GuardedUnit], from_sidecar: str) -> str:
-    """Return the chains for ENTRY and IS_FROM_SIDECAR."""
+    """Return the chains for ENTRIES and IS_FROM_SIDECAR."""
     services = {unit.service for unit in units if unit.listeners}
     tagged = (unit for unit in units if unit.service in services)
     return (
-        _regular_chain(
+        regular_chain(
             "caller_tags",
             *(f"oif lo {unit.match} meta priority set {_tag(unit.service)} return" for unit in tagged),
             f"{IS_FOREIGN} return",
             *(f"{local} {from_sidecar} meta priority set {_SIDECAR_TAG}" for local in ("oif lo", "ct status dnat")),
         )
-        + chain("local_callers", _AFTER_GUARDS, f"{SYN} jump caller_tags")
-        + _regular_chain(
+        + chain("local_callers", _AFTER_GUARDS, f"{SYN} jump caller_tags", f"{_UDP} oif lo jump caller_tags")
+        + regular_chain(
             "closed_port",
             "ip daddr 127.0.0.0/8 socket wildcard 0 return",
             "ip6 daddr ::1 socket wildcard 0 return",
             f"{IS_FROM_SIDECAR} return",
+            f"{_UDP} reject",
             _REJECT,
         )
-        + _regular_chain("other_ports", *_rules([unit for unit in units if unit.listeners]))
+        + regular_chain("other_udp_ports", "ct direction reply return", *_udp_rules(units))
+        + regular_chain("other_ports", *_rules([unit for unit in units if unit.listeners]))
     )
 
 
@@ -75,10 +83,15 @@ def _rules(units: Sequence[GuardedUnit]) -> Iterator[str]:
     yield from set_rule("tcp dport {} goto closed_port", sorted({port for unit in served for port, _ in unit.served}))
 
 
+def _udp_rules(units: Sequence[GuardedUnit]) -> Iterator[str]:
+    for unit in units:
+        others = "".join(set_rule("udp dport != {} ", unit.open_udp))
+        for sockets in unit.udp_sockets:
+            yield f"iif lo meta priority {_tag(unit.service)} {sockets} return"
+            yield from by_family(f"saddr {{}} iif != lo {sockets} return", unit.peers)
+            yield f"{others}{sockets} goto closed_port"
+
+
 def _tag(service: str) -> str:
     number = int.from_bytes(hashlib.sha256(service.encode()).digest()[:4])
     return f"{0x8000 | number >> 18:x}:{number & 0xFFFF:x}"
-
-
-def _regular_chain(name: str, *rules: str) -> str:
-    return f"    chain {name} {{\n" + "".join(f"        {rule}\n" for rule in rules) + "    }\n"

@@ -26,6 +26,7 @@ class UnitTables(msgspec.Struct, frozen=True, kw_only=True):
     resolvers: tuple[str, ...] = ()
     preserves_source_ip: bool = False
     departed: tuple[int, ...] = ()
+    can_rewrite: bool = False
 
     def script(self, *, is_owned: bool) -> str:
         return unit_rules(
@@ -36,6 +37,7 @@ class UnitTables(msgspec.Struct, frozen=True, kw_only=True):
             resolvers=self.resolvers,
             preserves_source_ip=self.preserves_source_ip,
             departed=self.departed,
+            can_rewrite=self.can_rewrite,
         )
 
     def has_layout_of(self, former: UnitTables) -> bool:

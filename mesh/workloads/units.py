@@ -2,7 +2,7 @@
 
 import hashlib
 import re
-from collections.abc import Container
+from collections.abc import Container, Iterable
 from typing import Final, Literal
 
 import msgspec
@@ -73,6 +73,19 @@ class UnitDefinition(msgspec.Struct, frozen=True, kw_only=True, omit_defaults=Tr
     def leaves_open(self, port: int, service_ports: Container[int]) -> bool:
         """Return whether callers outside the mesh may connect to one of a unit's ports."""
         return port in self.open_ports or (self.is_port_open if port in service_ports else not self.closes_other_ports)
+
+    def accept_problem(self, ports: Iterable[int]) -> str:
+        """Return why it cannot join with a socket unit that has Accept=yes at these ports, or "".
+
+        No instance exists until a connection has been accepted, so no rule could close the port in time.
+        """
+        declared = self.port, *self.more_ports
+        if not (closed := [port for port in ports if not self.leaves_open(port, declared)]):
+            return ""
+        return (
+            f"its socket unit has Accept=yes, so Mesh cannot close port {closed[0]} as a unit's. Add the service "
+            f"without -unit and with -port {closed[0]}, or leave the port open with -open-port {closed[0]}"
+        )
 
     def port_of(self, unit: str) -> int:
         """Return the port of a unit, or 0. Raises ConfigError if the instance's name should be a port, and is not."""

@@ -1,5 +1,6 @@
 """The rules for units, in a kernel."""
 
+import errno
 import socket
 import subprocess
 
@@ -11,7 +12,7 @@ from agent.system.net.nft import run_nft
 from mesh.model.host_workloads import UNIT_ADDRESS
 from mesh.redirection import Redirection, nftables_script
 from mesh.workloads.unit_address import unit_address
-from mesh.workloads.unit_rules import UnitPorts, unit_rules
+from mesh.workloads.unit_rules import UnitPorts, no_cgroup, unit_rules
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
 
 pytestmark = needs_namespaces
@@ -64,6 +65,26 @@ def test_a_connection_to_the_units_address_is_not_redirected_to_another_sidecar(
         host.connect(UNIT_ADDRESS, 8000, user_id=SIDECAR).close()
         with pytest.raises(ConnectionRefusedError):
             host.connect(UNIT_ADDRESS, 8000, user_id=STRANGER).close()
+
+
+@pytest.mark.parametrize("is_taken", [True, False])
+def test_a_connection_that_replaces_one_in_time_wait_reaches_no_other_program(is_taken):
+    def connect():
+        sock = socket.socket()
+        sock.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
+        sock.bind(("127.0.0.1", 40000))
+        sock.settimeout(10)
+        return sock, sock.connect_ex(("127.0.0.1", 8000))
+
+    unit = UnitPorts(application=8000, cgroup=no_cgroup(2), stored=() if is_taken else (8000,))
+    with hosts(1) as (host,), host.listen("127.0.0.1", 8000) as listener, host.entered():
+        with connect()[0] as first:
+            listener.accept()[0].close()
+            assert first.recv(1) == b""
+        run_nft("-f", "-", script=unit_rules([unit], 0, can_rewrite=True))
+        second, error = connect()
+        second.close()
+        assert error == (errno.ECONNREFUSED if is_taken else 0)
 
 
 def test_a_host_with_units_receives_packets_from_a_router_without_an_ipv4_address():

@@ -40,6 +40,7 @@ UNITS = [
         outbound=15100 + number,
         closes_others=True,
         guarded=(9000 + number,),
+        peers=ADDRESSES,
         number=number,
         egress_mode=mode,
         routed_ports=ROUTED,
@@ -70,7 +71,7 @@ REDIRECTION = Redirection(
 REACH = Reachability(neighbours=dict.fromkeys(ADDRESSES, (80,)), resolvers=ADDRESSES, routed_ports=ROUTED)
 NODE_PORT = NodePort(uid="a", address="10.0.0.1", port=61000, proxy_port=20001)
 SCRIPTS = {
-    "units": partial(unit_rules, UNITS, 999, resolvers=ADDRESSES, preserves_source_ip=True),
+    "units": partial(unit_rules, UNITS, 999, resolvers=ADDRESSES, preserves_source_ip=True, can_rewrite=True),
     "owned units": partial(unit_rules, UNITS, 999, resolvers=ADDRESSES, is_owned=True),
     "container": partial(container_rules, Labels(service="web"), reach=replace(REACH, egress_mode="observe")),
     "enforced egress": partial(container_rules, Labels(service="web"), reach=replace(REACH, egress_mode="enforce")),

@@ -1,10 +1,18 @@
-"""All TCP ports of a unit: `broker` runs on two hosts, and a third host is outside the mesh."""
+"""All ports of a unit: `broker` runs on two hosts, and a third host is outside the mesh."""
 
 import re
 
 import pytest
 
-from tests.packages.workload_hosts import INSTALL, PREVIOUS_RELEASE, START_ACCEPTING, workload_hosts, write, write_unit
+from tests.packages.workload_hosts import (
+    INSTALL,
+    PREVIOUS_RELEASE,
+    START_ACCEPTING,
+    UDP,
+    workload_hosts,
+    write,
+    write_unit,
+)
 
 # Listens at each `ADDRESS:PORT` in its arguments, and responds with its host's name, the port and its caller's address.
 SERVER = """
@@ -181,6 +189,41 @@ def test_a_unit_without_a_port_is_closed_also_at_its_socket_unit(hosts):
     assert is_refused(outside, f"{two.address}:4369")
     two.require("mesh service remove broker -unit mapper")
     outside.require(f"{CURL} {two.address}:4369")
+
+
+def test_other_udp_ports_admit_only_the_services_own_instances(hosts):
+    one, two, outside = hosts
+    for host in hosts:
+        write(host, "/srv/udp.py", UDP)
+    write_unit(two, "gossip", "ExecStart=python3 /srv/udp.py serve 7946 7947")
+    two.require("systemctl start gossip")
+    outside.eventually(send := f"python3 /srv/udp.py {two.address} 7946")
+    assert "UDP port 7946: all but" in two.require("mesh service add broker -unit gossip -open-port 7947")
+    for host in (outside, two):
+        assert "refused" in host.run(send)[1]
+    outside.require(f"python3 /srv/udp.py {two.address} 7947")
+    for host in (one, two):
+        host.eventually(f"mesh service run broker {send}")
+    outside.require("systemd-run python3 /srv/udp.py serve 7948")
+    two.eventually(f"mesh service run broker python3 /srv/udp.py {outside.address} 7948")
+    two.require("mesh service remove broker -unit gossip")
+    outside.require(send)
+
+
+def test_a_socket_unit_that_accepts_by_itself_is_open_only_if_the_command_says_so(hosts):
+    _, two, outside = hosts
+    write(two, "/etc/systemd/system/greeter.socket", "[Socket]\nListenStream=7000\nAccept=yes")
+    write_unit(two, "greeter@", "StandardInput=socket\nExecStart=echo hello")
+    two.require("systemctl start greeter.socket")
+    for flags in ("", "-port 7000"):
+        assert "has Accept=yes" in two.run(f"mesh service add greeter -unit greeter@ {flags}")[1]
+    two.require("mesh service add greeter -unit greeter@ -open-port 7000")
+    greet = f"timeout 30 cat </dev/tcp/{two.address}/%d"
+    assert "hello" in outside.require(f"bash -c '{greet % 7000}'")
+    two.require("sed -i s/7000/7001/ /etc/systemd/system/greeter.socket && systemctl daemon-reload")
+    two.require("systemctl restart greeter.socket")
+    assert "hello" not in outside.run(f"bash -c '{greet % 7001}'")[1]
+    two.require("mesh service remove greeter && systemctl reset-failed")
 
 
 def test_the_port_of_ssh_is_not_closed_unnamed(hosts):

@@ -13,6 +13,7 @@ from agent.integrations.workloads.systemd import show_units, units_by_port
 from agent.integrations.workloads.units.drop_ins import read_definitions
 from agent.system.net.listening import listeners
 from mesh.errors import Refused
+from mesh.workloads.other_ports import EPHEMERAL_PORT_MIN
 from mesh.workloads.units import UnitDefinition, service_of_scope, template_of
 
 _SSH_PORT: Final = 22
@@ -21,6 +22,7 @@ _CUT_OFF: Final = (
     "name. To admit them, add -open-port PORT. "
     "Open connections continue without mTLS or intentions, until you restart it or its callers."
 )
+_UDP_CUT_OFF: Final = "UDP port {}: all but its own instances, because no sidecar carries UDP; see -open-port PORT"
 
 
 def announce_closing(api: Api, unit: str, definition: UnitDefinition, *, asks: bool) -> None:
@@ -51,9 +53,21 @@ def announce_closing(api: Api, unit: str, definition: UnitDefinition, *, asks: b
     if closing - declared:
         callers = (name for port in closing for name in definition.port_callers.get(port, ()))
         lines += outside_clients.unprepared_peers(api, definition.service, callers)
+    udp = {port for port in _listening_ports(unit, "udp")[1] if port < EPHEMERAL_PORT_MIN}  # others are clients'
+    udp = {port for port in udp - declared if former is None or former.leaves_open(port, former_declared)}
+    if closing_udp := [port for port in udp if not definition.leaves_open(port, declared)]:
+        lines.append(_UDP_CUT_OFF.format(_listed(closing_udp)))
     if closing:
         click.echo(_CUT_OFF.format(unit, _listed(closing)), err=True)
     outside_clients.confirm_closing(lines, asks=asks)
+
+
+def require_closable(unit: str, definition: UnitDefinition) -> None:
+    """Check that the socket unit of a template leaves no port open unasked. Raises Refused."""
+    prefix, is_instance, _ = unit.partition("@")
+    for state in show_units([f"{prefix}.socket"] if is_instance else []).values():
+        if problem := definition.accept_problem(state.accepting_ports):
+            raise Refused(f"cannot add {unit}: {problem}")
 
 
 def describe_other_ports(unit: str, definition: UnitDefinition, declared: Collection[int]) -> str:
@@ -71,15 +85,19 @@ def _declared(definition: UnitDefinition, running: Iterable[str]) -> set[int]:
     return {definition.port, *definition.more_ports, *map(definition.port_of, running)} - {0}
 
 
-def _listening_ports(unit: str) -> tuple[set[int], set[int]]:
+def _listening_ports(unit: str, protocol: str = "tcp") -> tuple[set[int], set[int]]:
     """Return the ports at which a unit or a template listens, also through systemd, and those on the network."""
-    ports = {port for port, holders in units_by_port().items() if unit in {*holders, *map(template_of, holders)}}
+    is_udp = protocol == "udp"
+    ports = {
+        port for port, holders in units_by_port(protocol).items() if unit in {*holders, *map(template_of, holders)}
+    }
     sockets = [name for state in show_units([unit]).values() for name in state.sockets]
-    ports.update(port for state in show_units(sockets).values() for port in state.socket_ports)
+    for state in show_units(sockets).values():
+        ports.update(state.socket_udp_ports if is_udp else state.socket_ports)
     public: set[int] = set()
     for family in (socket.AF_INET, socket.AF_INET6):
         with suppress(OSError):  # the kernel lacks this family, or lists no sockets
-            public.update(listener.port for listener in listeners(family) if not listener.is_loopback)
+            public.update(listener.port for listener in listeners(family, is_udp=is_udp) if not listener.is_loopback)
     return ports, ports & public
 
 

@@ -119,6 +119,7 @@ def require_room(unit: str, definition: UnitDefinition) -> None:
         shared = _fixed_ports(definition) & _fixed_ports(known)
         if other != unit and shared:
             raise Refused(f"port {min(shared)} belongs to {other}, which runs {known.service}; choose another")
+    unit_ports.require_closable(unit, definition)
     # A wrong -port would close the port of another program. systemd listens for a unit with socket activation.
     listening = units_by_port()
     for port in (definition.port, *definition.more_ports):
