@@ -17,6 +17,7 @@ contents:
   - {src: ../lib/mesh/current/bin/mesh, dst: /usr/bin/mesh, type: symlink}
   - {src: ../lib/mesh/current/bin/mesh-runtime, dst: /usr/bin/mesh-runtime, type: symlink}
   - {src: systemd/*.service, dst: /usr/lib/systemd/system/, file_info: {mode: 0o644}}
+  - {src: systemd/*.path, dst: /usr/lib/systemd/system/, file_info: {mode: 0o644}}
   - {src: systemd/*.timer, dst: /usr/lib/systemd/system/, file_info: {mode: 0o644}}
   - {src: firewalls/ufw, dst: /etc/ufw/applications.d/mesh, file_info: {mode: 0o644}}
   - {src: firewalls/*.xml, dst: /usr/lib/firewalld/services/, file_info: {mode: 0o644}}

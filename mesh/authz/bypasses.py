@@ -10,6 +10,7 @@ from typing import Final, Literal
 import msgspec
 
 from mesh.model.catalog import DECLARED_TAGS, SIDECAR_KIND, VIRTUAL_TAG, Service
+from mesh.model.discovered import AUTO_SIDECAR_KEY
 from mesh.model.guarded_ports import GUARDED_PORTS_KEY
 from mesh.model.host_workloads import KIND_KEY, NAME_KEY, OPEN_PORTS_KEY, TEMPLATE_KEY, is_crashed
 from mesh.model.intention import WILDCARD
@@ -94,6 +95,11 @@ def _bypass(name: str, services: Sequence[Service], linked: Container[str]) -> B
         kinds = {service.meta.get(KIND_KEY) for service in services if OPEN_PORTS_KEY in service.meta}
         if "unit" in kinds:
             advice = f"unless the port is meant for everyone, run on its host: {_closing_commands(name, services)}"
+        elif any(AUTO_SIDECAR_KEY in service.meta for service in services):
+            advice = (
+                f"on its host, remove {name} from connect.auto_sidecars_with_open_ports, and list it in "
+                f"connect.auto_sidecars as {name}=USER; if the port stays open, run `mesh workloads close-ports`"
+            )
         elif "container" not in kinds:
             advice = (
                 f"close the port on its host with `mesh service add {name} -open-port=false`, or with "

@@ -24,6 +24,9 @@ from mesh.model.port_lists import parse_port
 from mesh.model.ports import served_ports
 
 AUTO_SIDECAR_KEY: Final = "mesh-auto-sidecar"  # in the metadata of a sidecar from `connect.auto_sidecars`
+# In the data directory: the ports of those services by name, and the file for which mesh-auto-sidecars.path waits.
+CLOSED_PORTS_FILE: Final = "closed-ports.json"
+CLOSED_PORTS_SIGNAL: Final = "closed-ports.changed"
 DISCOVERED_KEY: Final = "consul-discovered"  # see `Claim`
 APPLICATION_LABELS_KEY: Final = "consul-application-labels"  # see `application_labels`
 LEAVING: Final = " leaving"

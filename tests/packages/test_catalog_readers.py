@@ -123,7 +123,11 @@ def wait_for_discovery(host):
 def test_no_request_or_scrape_fails_while_services_join_and_the_guide_reaches_a_closed_port(host):
     former_backends = backends(host)
     host.require("systemd-run --unit=visitor -p StandardOutput=file:/srv/visits python3 /srv/visitor.py")
-    write(host, "/etc/mesh.d/sidecars.hcl", 'connect { auto_sidecars = ["Cart"] }')
+    write(
+        host,
+        "/etc/mesh.d/sidecars.hcl",
+        'connect {\nauto_sidecars = ["Cart"]\nauto_sidecars_with_open_ports = ["Cart"]\n}',
+    )
     host.require("chmod a+r /etc/mesh.d/sidecars.hcl && mesh reload && systemctl kill --signal=HUP cart")
     host.require("mesh service add ledger -unit ledger -port 7002 -open-port -yes")
     for name in PORTS:

@@ -108,6 +108,46 @@ def test_an_upgrade_closes_no_port_and_replaces_the_sets_that_crash_an_older_nft
         assert "/etc/nftables.conf contains Mesh's rules" in host.run("mesh check")[1]
 
 
+def test_the_port_of_an_automatic_sidecar_is_closed_unless_the_setting_opens_it():
+    with workload_hosts("host", root=SMOKE_ROOT, without_mesh=["outside"]) as (host, outside):
+
+        def configure(settings):
+            write(host, "/etc/mesh.d/sidecars.hcl", f'connect {{\nauto_sidecars = ["cart"]\n{settings}\n}}')
+            host.require("chmod a+r /etc/mesh.d/sidecars.hcl && mesh reload")
+
+        serve(host, "cart", 8001, "User=nobody")
+        configure("")
+        host.require("mesh services register -name cart -port 8001 && mesh intention create web cart")
+        host.require("mesh service add web -calls cart:9191 -yes")
+        host.eventually("nft list table inet mesh-closed-ports", "8001")
+        assert open_ports(outside, host, 8001) == set()
+        host.eventually("busybox wget -qO- 127.0.0.1:9191/passwd", "root")
+        host.require("systemctl is-enabled mesh-closed-ports")
+        configure('auto_sidecars_with_open_ports = ["cart"]')
+        wait_until(lambda: open_ports(outside, host, 8001) == {8001})
+
+
+def test_a_redirection_outlasts_a_reboot_and_closes_other_ports_despite_syn_cookies():
+    with workload_hosts("host", root=SMOKE_ROOT, without_mesh=["outside"]) as (host, outside):
+        for name, port, user in (("shop", 8001, "nobody"), ("admin", 8002, "nobody"), ("other", 8003, "daemon")):
+            serve(host, name, port, f"User={user}")
+        host.require("mesh service add shop -port 8001 -open-port")
+        host.require("mesh redirect-traffic -service=shop -only-uid=nobody -proxy-outbound-port=0")
+        shown = host.require("mesh redirect-traffic -show")
+        host.reboot()
+        host.eventually("systemctl is-active shop admin other | grep -cx active", "3")
+        assert host.require("mesh redirect-traffic -show") == shown
+
+        host.require("echo 2 >/proc/sys/net/ipv4/tcp_syncookies")
+        serve(host, "later", 8004, "User=nobody")
+        host.eventually("nft list set inet mesh-redirect-shop-sidecar-proxy listening_ports", "8002, 8004")
+        assert open_ports(outside, host, 8002, 8003, 8004) == {8003}
+
+        host.require("mesh redirect-traffic -remove && ! systemctl is-enabled mesh-redirections")
+        host.require("mesh redirect-traffic -restore=boot")
+        assert open_ports(outside, host, 8002, 8004) == {8002, 8004}
+
+
 def test_the_guard_of_a_redirected_services_upstreams_follows_its_registration():
     with workload_hosts("host", root=SMOKE_ROOT) as (host,):
         serve(host, "other", "127.0.0.1:9193", "User=daemon")

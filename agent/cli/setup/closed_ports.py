@@ -3,9 +3,12 @@
 Each instance with closed ports has a file that lists them, and all files make one nftables table. An instance without a
 file is open, like those that earlier releases have added. mesh-closed-ports.service loads the table at boot, and
 mesh-workloads.service restores it like a redirection.
+
+The table also has the ports of `connect.auto_sidecars`, which the agent lists in a file of its own.
 """
 
 import json
+import os
 import shlex
 from collections.abc import Collection, Iterator
 from contextlib import suppress
@@ -17,7 +20,7 @@ import click
 import msgspec
 
 from agent.cli.common.client import Api
-from agent.cli.common.installation import CONFIG_DIR
+from agent.cli.common.installation import CONFIG_DIR, DATA_DIR
 from agent.cli.local import kept_redirections, nftables, stored_redirections
 from agent.cli.setup import outside_clients
 from agent.cli.setup.changes import Changes
@@ -27,12 +30,15 @@ from agent.integrations.workloads import redirection_records
 from agent.system.net.listening import Listener
 from agent.system.net.nft import RulesRejected, run_nft
 from mesh.errors import ConfigError, Refused
+from mesh.model.discovered import CLOSED_PORTS_FILE
 from mesh.redirection import ALWAYS_DIRECT, table_script
 from mesh.workloads.plain_rules import TABLE, plain_rules
 
 FOLDER: Final = CONFIG_DIR / "closed-ports"  # the agent reads no subfolder
 UNIT: Final = "mesh-closed-ports.service"
 LOAD_COMMAND: Final = "mesh workloads close-ports"
+_AUTOMATIC: Final = DATA_DIR / CLOSED_PORTS_FILE
+_AUTOMATIC_BYTES_MAX: Final = 1 << 20
 
 
 def _ports_of(service_id: str) -> list[int]:
@@ -56,6 +62,18 @@ def closed_ports() -> dict[str, list[int]]:
     added = (path.stem for path in sorted(FOLDER.glob("*.json")) if (CONFIG_DIR / f"service-{path.name}").exists())
     found = {service_id: sorted({*_ports_of(service_id)} - ALWAYS_DIRECT) for service_id in added}
     return {service_id: ports for service_id, ports in found.items() if ports}
+
+
+def _automatic_ports() -> dict[str, list[int]]:
+    """Return the closed ports of automatic sidecars by service. The agent's user controls that file."""
+    with suppress(OSError, msgspec.MsgspecError):
+        with open(os.open(_AUTOMATIC, os.O_NOFOLLOW | os.O_NONBLOCK), "rb") as file:
+            listed = msgspec.json.decode(file.read(_AUTOMATIC_BYTES_MAX) or b"", type=dict[str, list[int]])
+        return {
+            name: [port for port in ports if 0 < port < 65536 and port not in ALWAYS_DIRECT]
+            for name, ports in listed.items()
+        }
+    return {}
 
 
 def prepare_closing(api: Api, service_id: str, ports: Collection[int], *, asks: bool) -> None:
@@ -114,7 +132,7 @@ def close(changes: Changes, service_id: str, ports: Collection[int]) -> None:
 
 def open_all(changes: Changes, come_back: list[str]) -> None:
     """Rename the files, which keeps them for the return, and needs no disk space."""
-    for path in map(_file, closed_ports()):
+    for path in (*map(_file, closed_ports()), *([_AUTOMATIC] if _automatic_ports() else ())):
         changes.make(f"Rename {path}", partial(path.rename, f"{path}.removed"))
         come_back.append(shlex.join(("mv", f"{path}.removed", str(path))))
     come_back.append(LOAD_COMMAND)
@@ -124,7 +142,7 @@ def open_all(changes: Changes, come_back: list[str]) -> None:
 
 def opening_ports() -> Iterator[str]:
     """Yield a line for each instance whose ports `open_all` opens."""
-    for service_id, ports in closed_ports().items():
+    for service_id, ports in (*closed_ports().items(), *_automatic_ports().items()):
         yield f"{service_id}: port {_listed(ports)}, to everybody who can reach its address"
 
 
@@ -132,7 +150,7 @@ def load() -> None:
     """Make the table, its record and the unit match the files. Raises MeshError or OSError."""
     has_records = stored_redirections.is_restorable()
     with redirection_records.locked():
-        if ports := {port for listed in closed_ports().values() for port in listed}:
+        if ports := {port for listed in (*closed_ports().values(), *_automatic_ports().values()) for port in listed}:
             try:
                 run_nft("-f", "-", script=(script := plain_rules(ports)))
             except RulesRejected:

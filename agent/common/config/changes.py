@@ -8,7 +8,7 @@ from agent.common.config.values import AgentConfig
 # `log_level`, `watches`, `service`, `services`, `check` and `checks` have no attribute of their own in `KEYS`.
 _RELOADED = frozenset(
     ("check", "checks", "connect.certificate_dirs", "default_query_time", "discard_check_output",
-     "connect.auto_sidecars", "connect.withdrawn_sites",
+     "connect.auto_sidecars", "connect.auto_sidecars_with_open_ports", "connect.withdrawn_sites",
      "http_config.allow_write_http_from", "http_config.allowed_hosts",
      "http_config.block_endpoints", "http_config.response_headers",
      "limits.http_max_conns_per_client", "limits.https_handshake_timeout", "limits.overload_protection",

@@ -266,6 +266,11 @@ KEYS: dict[str, Key] = {
         "Services whose registrations over HTTP get a sidecar without a `Connect` block, as `NAME` or `NAME=USER`.",
         "auto_sidecars",
     ),
+    "connect.auto_sidecars_with_open_ports": Key(
+        "texts",
+        "Services in `auto_sidecars` whose ports stay open to callers outside the mesh.",
+        "auto_sidecars_with_open_ports",
+    ),
     "connect.certificate_dirs": Key(
         "texts",
         "Folders from which proxies may read the certificate, key and CA files that the cluster's configuration "

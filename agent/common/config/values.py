@@ -259,6 +259,7 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     certificate_dirs: tuple[str, ...] = ()
     withdrawn_sites: tuple[str, ...] = ()
     auto_sidecars: tuple[str, ...] = ()
+    auto_sidecars_with_open_ports: tuple[str, ...] = ()
     check_update_interval_s: float = 300.0
     check_output_max_size: int = 4096
     discard_check_output: bool = False
