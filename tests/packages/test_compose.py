@@ -228,8 +228,8 @@ def test_each_cold_start_works_without_a_retry(host, project):
         return seconds
 
     host.require(f"cd {project} && mesh compose add")
-    plain, meshed = zip(*((start("-f compose.yaml"), start("")) for _ in range(STARTS)), strict=True)
-    for label, times in (("without Mesh", plain), ("with Mesh", meshed)):
+    late, meshed = zip(*((start("-f compose.yaml"), start("")) for _ in range(STARTS)), strict=True)
+    for label, times in (("without the runtime", late), ("with the runtime", meshed)):
         print(f"{label}: {statistics.median(times):.1f} s, and at most {max(times):.1f} s")
 
 

@@ -108,7 +108,8 @@ def test_a_project_keeps_its_override_and_the_advice_repairs_its_next_release(ho
         save(host, f"releases/{version}", release(version).replace(LINE, ""))
     start(host, "releases/first", "-override")
     host.require(f"cd releases/second && {UP}")
-    advice = re.search("is not in the mesh.*?`(.*?)`", host.eventually(CHECK, "shop-web-1 is not in the mesh"))[1]
+    advice = re.search("only after its start.*?`(.*?)`", host.eventually(CHECK, "joined only after its start"))[1]
+    assert_serves(host, "second")
     host.require(f"{advice} && docker compose up -d && ! grep runtime ../*/compose.yaml")
     host.eventually(SITE)
 
