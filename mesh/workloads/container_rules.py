@@ -144,6 +144,11 @@ def container_rules(
     return table_script(CONTAINER_TABLE, chains + chain("outbound", NAT_OUTPUT, *outbound) + guard_chain(inbound))
 
 
+def hook_rules() -> str:
+    """Return the script that closes all ports of a container without a sidecar."""
+    return table_script(CONTAINER_TABLE, guard_chain((UDP_REPLIES, "meta l4proto udp reject")))
+
+
 def _handshake_rules(*, can_rewrite: bool) -> tuple[str, ...]:
     """Return the rules for a handshake with a neighbour that has not passed the sidecar."""
     if can_rewrite:

@@ -4,6 +4,7 @@ import json
 
 import pytest
 
+from mesh.workloads.labels import COMPOSE_HOOK, COMPOSE_PROJECT, COMPOSE_SERVICE
 from tests.packages.machines import COMPOSE_ROOT
 from tests.packages.workload_hosts import IMAGE, workload_hosts, write
 
@@ -71,6 +72,17 @@ def test_it_stays_closed_while_the_agent_is_down(host):
     host.eventually(f"! {from_the_host('shop-job-1')}", "timed out")
     host.require("systemctl start mesh")
     assert host.eventually(get("shop-api", "job")) == "job"
+
+
+def test_a_hook_is_closed_and_reaches_its_neighbour(host):
+    add(host, job=page("job"))
+    labels = f"-l {COMPOSE_PROJECT}=shop -l {COMPOSE_SERVICE}=job -l {COMPOSE_HOOK}=pre_start"
+    host.require(f"docker run -d --name hook-1 --network shop_default {labels} busybox httpd -f -p 80")
+    try:
+        assert host.require(get("hook", "api")) == "api"
+        assert "connect" in host.run(from_the_host("hook-1"))[1]
+    finally:
+        host.require("docker rm -f hook-1")
 
 
 def test_a_container_from_before_the_command_is_left_alone_and_reaches_what_its_name_may(host):

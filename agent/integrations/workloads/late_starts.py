@@ -5,12 +5,13 @@ SYN, until it has its sidecar and its neighbours. Callers' kernels repeat those,
 container, one that cannot be enrolled stays closed.
 
 A container that has been running since before `mesh compose add`, or before an upgrade, has connections that an
-enrollment would cut. It stays a guest (`guests`), like a hook, which lacks the labels of its service.
+enrollment would cut. It stays a guest (`guests`). So does a hook, which lacks the labels of its service, and only has
+its ports closed.
 """
 
 import os
 from collections.abc import Awaitable, Callable, Container
-from contextlib import suppress
+from contextlib import closing, suppress
 from pathlib import Path
 from typing import Final
 
@@ -26,6 +27,7 @@ from agent.system.error_isolation import isolate, isolate_request
 from agent.system.netns.network import Network
 from agent.system.ticks import poll_on_ticks
 from mesh.errors import MeshError
+from mesh.workloads.container_rules import hook_rules
 from mesh.workloads.labels import COMPOSE_HOOK, COMPOSE_PROJECT, COMPOSE_SERVICE, CONTAINER_TABLE, RUNTIME
 
 _FIRST_RUN: Final = RUN_DIR / "enrolls-late-starts"  # its time is that of this release's first process since the boot
@@ -55,11 +57,15 @@ class LateStarts:
         if pid in self._problems or summary.id in self._running:
             return True
         project = self._store.records.get(labels.get(COMPOSE_PROJECT, ""))
-        if not (project and project.includes(labels) and summary.interfaces()) or COMPOSE_HOOK in labels:
+        if not (project and (project.includes(labels) or COMPOSE_HOOK in labels) and summary.interfaces()):
             return False
         if details.state.started_at.timestamp() < max(project.commanded_at, self._since):
             return False
         if runtime not in BUILT_IN and (await self._docker.info()).obstacle(runtime):
+            return False
+        if COMPOSE_HOOK in labels:
+            with suppress(OSError), closing(_network_of(pid)) as network:  # it may have exited
+                await network.update_rules(hook_rules())
             return False
         late = LateStart(
             project=project.name,
@@ -81,7 +87,8 @@ class LateStarts:
             state, started, backoff = _state_of(container_id, pid), start_time(pid), Backoff(*_RETRY_S)
             while start_time(pid) == started:
                 if self.has_left(late):
-                    await _remove_rules(pid)
+                    with closing(_network_of(pid)) as network:
+                        await network.remove_rules()
                     break
                 try:
                     with isolate_request(f"container {name}", "enrolling it"):
@@ -108,9 +115,5 @@ def _state_of(container_id: str, pid: int) -> RuntimeState:
     return RuntimeState(id=container_id, pid=pid, bundle=os.readlink(f"/proc/{parent}/cwd"))
 
 
-async def _remove_rules(pid: int) -> None:
-    network = Network(os.open(f"/proc/{pid}/ns/net", os.O_RDONLY), CONTAINER_TABLE)
-    try:
-        await network.remove_rules()
-    finally:
-        network.close()
+def _network_of(pid: int) -> Network:
+    return Network(os.open(f"/proc/{pid}/ns/net", os.O_RDONLY), CONTAINER_TABLE)
