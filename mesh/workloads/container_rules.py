@@ -96,7 +96,7 @@ def container_rules(
     opened = sorted({*labels.open_ports, *labels.published_ports})
     log = log_statement() if logs_refusals else ""
     early = (
-        *[f"oif != lo {SYN} drop"] * is_held,
+        *[f"oif != lo {SYN} drop", f"ip daddr {virtual_network} {SYN} drop"] * is_held,
         *refusal_rules(reach.unavailable, log, reach.delayed),
         *(f"{ip} daddr . tcp dport @learned_{ip} accept" for ip in _FAMILIES if near),
         *by_family("daddr . tcp dport {} accept", sorted({*listening, *direct})),

@@ -430,6 +430,7 @@ class Engine:
         self._listed: list[Summary] | None = None
         self._images: dict[str, dict[str, str]] = {}  # their labels for Mesh, by ID
         self._neighbours = Neighbours({})
+        self._late: set[str] = set()  # the containers that count as having the runtime
         self.changes = 0  # counts starts and lists, which outdate the neighbours
         self._loaded_at = -1
         self._loading = trio.Lock()
@@ -444,6 +445,11 @@ class Engine:
         self._retry_images_at = -math.inf
         self._images = {one.image: self._images[one.image] for one in listed if one.image in self._images}
         return listed
+
+    def set_late(self, container_id: str, *, is_late: bool) -> None:
+        """Note whether a container joins without the runtime, so that its labels count during its enrollment too."""
+        (self._late.add if is_late else self._late.discard)(container_id)
+        self.changes += 1
 
     @property
     def knows_neighbours(self) -> bool:
@@ -501,7 +507,10 @@ class Engine:
     def _lacks_runtime(self, container_id: str, details: Details, hosts_file: Path) -> bool:
         """Return whether a container is known to have another runtime, so that its labels claim no service."""
         with suppress(OSError, MeshError):  # it is being created or removed
-            return _read(hosts_file.parents[1] / container_id / _DOCKER_HOST_FILE, _HostConfig).runtime != RUNTIME
+            return (
+                _read(hosts_file.parents[1] / container_id / _DOCKER_HOST_FILE, _HostConfig).runtime != RUNTIME
+                and container_id not in self._late
+            )
         return False
 
     async def labels(self, details: Details, folder: Path | None, *, may_store: bool = True) -> Labels:

@@ -73,6 +73,7 @@ class LateStarts:
             advice=project.repair_advice(labels, summary.created),
         )
         self._problems[pid] = project.name, ""
+        self._docker.set_late(summary.id, is_late=True)
         self._nursery.start_soon(self._follow, summary.id, details, late)
         return True
 
@@ -101,6 +102,7 @@ class LateStarts:
                         self._report(late.project)
                 with trio.move_on_after(backoff.fail()):
                     await poll_on_ticks(lambda: self.has_left(late), TICK_S)
+        self._docker.set_late(container_id, is_late=False)
         if self._problems.pop(pid)[1]:
             self._report(late.project)
 
