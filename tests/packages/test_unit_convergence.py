@@ -140,6 +140,14 @@ def test_the_restart_of_a_process_of_mesh_does_not_wait_for_a_units_stop(host, p
     wait_for_calls(host, "api")
 
 
+@pytest.mark.parametrize("process", ["mesh", "mesh-workloads"])
+def test_calls_are_held_while_a_unit_restarts_together_with_a_process_of_mesh(host, process):
+    since = host.require("date +%s.%N")
+    host.require(f"systemctl restart {process} api")
+    wait_for_calls(host, "api")
+    host.eventually(f"journalctl -u mesh --since @{since[:-3]}", "its successor is ready")
+
+
 def test_a_stopped_agent_stays_stopped(host):
     host.require("systemctl stop mesh && sleep 1")
     assert host.run("systemctl is-active mesh")[1].strip() == "inactive"
