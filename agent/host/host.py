@@ -554,7 +554,8 @@ class Host:
         # Parse in a thread: thousands of definitions would block the event loop for most of a second.
         services = await trio.to_thread.run_sync(configured_services, config.services)
         checks = await trio.to_thread.run_sync(configured_checks, config.checks)
-        self.auto_sidecars.configure(await trio.to_thread.run_sync(parse_auto_sidecars, config.auto_sidecars))
+        users = await trio.to_thread.run_sync(parse_auto_sidecars, config.auto_sidecars)
+        self.auto_sidecars.configure(users, config.auto_sidecars_with_open_ports)
         wanted_services = {part.service.service_id for one in services for part in (one, one.sidecar) if part}
         wanted_checks = {check.check_id for check in (*checks, *(one for each in services for one in each.checks))}
         try:
@@ -622,6 +623,9 @@ class Host:
             nursery.start_soon(self._keep_running, "workload restarts", self.workloads.driver.follow_restarts)
             nursery.start_soon(self._keep_running, "workload holds", self.workloads.drains.follow_holds)
             nursery.start_soon(self._keep_running, "automatic sidecars", self.auto_sidecars.follow_listeners)
+            if self.data_dir:
+                list_ports = partial(self.auto_sidecars.list_ports, self.data_dir)
+                nursery.start_soon(self._keep_running, "the ports of automatic sidecars", list_ports)
             follow_names = partial(self._owned_names.run, self._host_token, self._runtime.random_source("names"))
             nursery.start_soon(self._keep_running, "owned names", tracked(follow_names))
             confirm_tokens = partial(self.registrants.run, self._runtime.random_source("registrants"))

@@ -6,6 +6,7 @@ from typing import Final
 from agent.cluster.gossip.servers import CLIENT_ROLE
 from agent.upgrade import (
     authorization,
+    auto_sidecars,
     balancing,
     check_targets,
     consul_behaviour,
@@ -39,6 +40,7 @@ _SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
     defaults.ambiguous_paths,
     defaults.workload_egress,
     defaults.open_ports,
+    auto_sidecars.closing_ports,
     defaults.undeclared_ports,
     defaults.dialed_calls,
     defaults.unhealthy_instances,

@@ -236,6 +236,7 @@ class WorkloadStatus(msgspec.Struct, frozen=True, kw_only=True, rename="pascal")
         tuple[tuple[str, _Port], ...] | None,
         Meta(description="The instances' addresses and ports that its rules redirect; null if not known yet"),
     ] = None
+    peers: Annotated[tuple[str, ...], Meta(description="The addresses in `Captured` of its own service")] = ()
     registered_ports: Annotated[tuple[_Port, ...], Meta(description="The candidates for a unit's `-port auto`")] = ()
     contested_ports: Annotated[
         tuple[_Port, ...], Meta(description="Its automatic or registered ports to which others have a better claim")

@@ -19,17 +19,19 @@ from mesh.nftables import (
     SYN,
     SYN_ACK,
     UDP_REPLIES,
+    by_family,
     capture_rules,
     chain,
     log_statement,
     refusal_rules,
+    regular_chain,
     set_rule,
 )
 from mesh.redirection import require_between, table_script
 from mesh.source_ip import PROBE_DSCP, REQUEST_TTL, source_ip_chains
 from mesh.workloads.address_filter import blocks_sidecar
 from mesh.workloads.egress_rules import Caller, egress_chains
-from mesh.workloads.guarded_rules import ENTRY, IS_FROM_SIDECAR, GuardedUnit, guard_chains
+from mesh.workloads.guarded_rules import ENTRIES, IS_FROM_SIDECAR, GuardedUnit, guard_chains
 from mesh.workloads.unit_address import LOOPBACK, UnitAddress
 
 TABLE: Final = "mesh-units"
@@ -91,6 +93,8 @@ class UnitPorts(msgspec.Struct, frozen=True, kw_only=True):
     closes_others: bool = False  # see `mesh.workloads.guarded_rules`
     guarded: tuple[int, ...] = ()  # the other ports that its sidecar serves
     socket_ports: tuple[int, ...] = ()  # of its socket units
+    socket_udp_ports: tuple[int, ...] = ()
+    peers: tuple[str, ...] = ()  # the addresses of its service's other hosts
     service: str = ""
     activators: tuple[Cgroup, ...] = ()
     stored: tuple[int, ...] = ()  # the ports of the listeners from its earlier runs, which no cgroup matches
@@ -142,6 +146,7 @@ def unit_rules(
     resolvers: Sequence[str] = (),
     preserves_source_ip: bool = False,
     departed: Sequence[int] = (),
+    can_rewrite: bool = False,
 ) -> str:
     """Return the `nft -f` script that gives each unit its sidecar, and closes the ports of both to other processes.
 
@@ -169,7 +174,7 @@ def unit_rules(
         udp += (f"udp dport {port} {inside} accept" for port in sorted(unit.closed))
     translations = [f"{from_sidecar} {rule}" for unit in units for rule in _translations(unit)]
     has_guards = bool(translations) or any(unit.closes_others for unit in units)
-    remote = [*[ENTRY] * has_guards, *_SKIP_LOCAL, *[f"{IS_FROM_SIDECAR} accept"] * bool(translations)]
+    remote = [*ENTRIES * has_guards, *_SKIP_LOCAL, *[f"{IS_FROM_SIDECAR} accept"] * bool(translations)]
     if applications := {port for unit in units for port in unit.closed}:
         allowed.append(f"tcp dport {_set(applications)} {IS_FOREIGN} {_REJECT}")
         allowed.append(f"tcp dport {_set(applications)} meta skuid {sidecar_user} accept")
@@ -202,6 +207,7 @@ def unit_rules(
         + chain("local_guard", "type filter hook output priority -1", *local)
         + chain("remote_guard", "type filter hook input priority -1", *remote)
         + chain("listener_guard", "type filter hook input priority -1", *_listener_rules(units))
+        + (_time_wait_chains(units) if can_rewrite else "")
         + (source_ip_chains(from_sidecar) + _PROBE_CHAIN if preserves_source_ip else "")
         + _egress_chains(units, resolvers, is_owned=is_owned)
     )
@@ -220,17 +226,25 @@ def _translations(unit: UnitPorts) -> Iterator[str]:
             yield f"{ip} {match} tcp dport {port} dnat {ip} to {address}"
 
 
-def _guarded_unit(unit: UnitPorts) -> GuardedUnit:
-    listeners = [_match(unit), *set_rule("tcp dport {}", unit.stored)]
+def _own_sockets(unit: UnitPorts, protocol: str, socket_ports: Sequence[int]) -> Iterator[str]:
+    """Yield the matches for the sockets of a unit and of its socket units."""
+    yield _match(unit)
     for cgroup in unit.activators:
-        ports = set_rule("tcp dport {} ", unit.socket_ports) if cgroup.is_shared else [""]
-        listeners += (f"{only}{_activator_match(cgroup)}" for only in ports)
+        ports = set_rule(f"{protocol} dport {{}} ", socket_ports) if cgroup.is_shared else [""]
+        yield from (f"{only}{_activator_match(cgroup)}" for only in ports)
+
+
+def _guarded_unit(unit: UnitPorts) -> GuardedUnit:
+    listeners = *_own_sockets(unit, "tcp", unit.socket_ports), *set_rule("tcp dport {}", unit.stored)
     return GuardedUnit(
         service=unit.service,
         match=_match(unit),
-        listeners=tuple(listeners) if unit.closes_others else (),
+        listeners=listeners if unit.closes_others else (),
         exempt=tuple(sorted({*unit.declared, *unit.open_ports})),
         served=tuple((port, unit.reached_at(port)) for port in unit.guarded),
+        udp_sockets=tuple(_own_sockets(unit, "udp", unit.socket_udp_ports)) if unit.closes_others else (),
+        open_udp=tuple(sorted({*unit.open_ports, *unit.declared - unit.closed})),
+        peers=unit.peers,
     )
 
 
@@ -297,6 +311,32 @@ def _listener_rules(units: Sequence[UnitPorts]) -> Iterator[str]:
             for dialed in sorted({unit.address.dialed, unit.reached_at(port)} - {LOOPBACK}):
                 destination = f"{'ip6' if ':' in dialed else 'ip'} daddr {dialed} tcp dport {port}"
                 yield f"iif lo {destination} socket wildcard <= 1 {_REJECT}"
+
+
+def _time_wait_chains(units: Sequence[UnitPorts]) -> str:
+    """Return the chains that check the listener of a SYN that replaces a connection in TIME_WAIT.
+
+    The kernel finds that connection instead of the listener, unless the SYN has another source port during the test.
+    """
+    if not (served := {port for unit in units for port in unit.served}):
+        return ""
+    toggle, rules = "tcp sport set tcp sport ^ 0x8000", list[str]()
+    for unit in (unit for unit in units if unit.served):
+        own = [_match(unit)] if unit.cgroup else []
+        own += (*map(_activator_match, unit.activators), *set_rule("tcp dport {}", unit.stored))
+        rules += (f"tcp dport {_set(unit.served)} {listener} return" for listener in own)
+    dialed = {(unit.reached_at(port), port) for unit in units for port in unit.served}
+    pairs = [f"{address} . {port}" for address, port in sorted(dialed)]
+    rules += by_family(f"daddr . tcp dport {{}} socket wildcard <= 1 {toggle} {_REJECT}", pairs)
+    return (
+        regular_chain("hidden_listeners", *rules)
+        + regular_chain("time_wait", "socket wildcard <= 1 return", f"{toggle} jump hidden_listeners", toggle)
+        + chain(
+            "time_wait_guard",
+            "type filter hook input priority -1",
+            f"iif lo {SYN} tcp dport {_set(served)} goto time_wait",
+        )
+    )
 
 
 def _match(unit: UnitPorts) -> str:

@@ -25,7 +25,7 @@ from mesh.model.host_workloads import (
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxy_settings import ProxySettings
-from mesh.proxyconfig.captured import captured_addresses, diverted_names
+from mesh.proxyconfig.captured import captured_addresses, captured_hosts, diverted_names
 from mesh.proxyconfig.neighbours import served_neighbours
 from mesh.proxyconfig.unavailable import serving_addresses, unavailable_ports
 from mesh.workloads.hosts import conflict_warnings
@@ -45,6 +45,7 @@ class _Served(msgspec.Struct, frozen=True, kw_only=True):
     config: SidecarConfig
     neighbours: list[tuple[str, str, bool]]
     captured: tuple[Address, ...]
+    peers: tuple[str, ...]
 
 
 class Statuses:
@@ -74,7 +75,10 @@ class Statuses:
         served = self._served.get(instance) if instance else None
         if served is None or served.config is not config:
             served = _Served(
-                config=config, neighbours=[*served_neighbours(config)], captured=captured_addresses(config)
+                config=config,
+                neighbours=[*served_neighbours(config)],
+                captured=captured_addresses(config),
+                peers=captured_hosts(config, fold(config.service)),
             )
             if instance:
                 self._served[instance] = served
@@ -125,6 +129,7 @@ class Statuses:
             ready=is_serving and not host.failing_checks(workload_id),
             crashed=self._core.has_crashed(workload_id),
             captured=served.captured if served and hosts is not None else None,
+            peers=served.peers if served else (),
             registered_ports=host.registrations.ports(service.service) if spec and spec.registers_port else (),
             contested_ports=host.registrations.contested_ports(spec) if spec else (),
             problems=(

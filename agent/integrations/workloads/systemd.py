@@ -25,7 +25,7 @@ from mesh.workloads.address_filter import filtered_networks
 from mesh.workloads.bypasses import capability_names, unit_bypasses
 from mesh.workloads.units import companion_of, is_template
 
-_LISTEN: Final = "0A"  # a socket's state in /proc/net/tcp
+_LISTENING: Final = {"tcp": "0A", "udp": "07"}  # a socket's state in those files of /proc/net
 # The properties that all types of units have. The others belong to the interface of each type.
 _OF_ANY_UNIT: Final = (
     "Id", "LoadState", "ActiveState", "SubState", "UnitFileState", "InvocationID", "ConsistsOf", "TriggeredBy",
@@ -78,7 +78,7 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pa
     supplementary_groups: str = ""
     ambient_capabilities: str = ""
     file_descriptor_store_max: str = ""
-    listen: str = ""  # the addresses of a socket unit's stream sockets
+    listen: str = ""  # the addresses of a socket unit's sockets, each after `Stream=` or `Datagram=`
     accept: str = ""
     ip_address_deny: str = msgspec.field(name="IPAddressDeny", default="")
     ip_address_allow: str = msgspec.field(name="IPAddressAllow", default="")
@@ -124,8 +124,21 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pa
     @property
     def socket_ports(self) -> list[int]:
         """The TCP ports of a socket unit that passes its listeners on, instead of single connections."""
-        found = re.findall(r"(?:^| )[0-9\[]\S*:([0-9]+)(?=%|\s|$)", self.listen)
-        return [] if self.accept == "yes" else [*map(int, found)]
+        return [] if self.accept == "yes" else [port for _, port in self._addresses("Stream")]
+
+    @property
+    def socket_udp_ports(self) -> list[int]:
+        return [port for _, port in self._addresses("Datagram")]
+
+    @property
+    def accepting_ports(self) -> list[int]:
+        """The TCP ports on the network at which a socket unit starts an instance for each connection."""
+        addresses = self._addresses("Stream") if self.accept == "yes" else ()
+        return [port for address, port in addresses if not address.startswith(("127.", "[::1]"))]
+
+    def _addresses(self, kind: str) -> list[tuple[str, int]]:
+        found = re.findall(rf"(?:^| ){kind}=([0-9\[]\S*):([0-9]+)(?=%|\s|$)", self.listen)
+        return [(address, int(port)) for address, port in found]
 
     def lacks_hosts_file(self, path: str) -> bool:
         """Return whether the unit runs with another file as its /etc/hosts."""
@@ -231,7 +244,7 @@ def _as_string(name: str, value: object) -> str:
         case "IPAddressDeny" | "IPAddressAllow", list(ranges):
             return " ".join(f"{socket.inet_ntop(family, address)}/{bits}" for family, address, bits in ranges)
         case "Listen", list(sockets):
-            return " ".join(address for kind, address in sockets if kind == "Stream")
+            return " ".join(f"{kind}={address}" for kind, address in sockets)
         case _, bool():
             return "yes" if value else "no"
         case _, bytes(data):
@@ -258,11 +271,11 @@ def call_systemd(method: str, signature: str | None = None, *arguments: object) 
     return with_systemd(lambda bus: bus.call(method, signature, *arguments))
 
 
-def units_by_port() -> dict[int, set[str]]:
-    """Return the units whose processes listen on each TCP port."""
-    tables = (path.read_text().splitlines()[1:] for path in Path("/proc/net").glob("tcp*"))
+def units_by_port(protocol: str = "tcp") -> dict[int, set[str]]:
+    """Return the units whose processes listen on each port of `tcp` or `udp`."""
+    tables = (path.read_text().splitlines()[1:] for path in Path("/proc/net").glob(f"{protocol}*"))
     rows = (line.split() for lines in tables for line in lines)
-    ports = {f"socket:[{row[9]}]": int(row[1].partition(":")[2], 16) for row in rows if row[3] == _LISTEN}
+    ports = {f"socket:[{row[9]}]": int(row[1].partition(":")[2], 16) for row in rows if row[3] == _LISTENING[protocol]}
     found: dict[int, set[str]] = {}
     for descriptor in glob.iglob("/proc/[0-9]*/fd/*"):
         with suppress(OSError):  # it was closed meanwhile

@@ -324,6 +324,8 @@ class Units:
 
     async def _enroll(self, unit: Unit) -> str:
         """Return why a unit must not start, or ""."""
+        if unit.definition.closes_other_ports and (problem := unit.definition.accept_problem(unit.accepting_ports)):
+            return problem
         try:
             unit.egress.follow(await self._agent.enroll(unit.id, unit.spec()))
         except MeshError as error:
@@ -463,10 +465,12 @@ class Units:
         except ConfigError:  # this host has no cgroup v2
             self._forget(unit)
             raise
-        unit.socket_ports = {port for name in state.sockets if name in states for port in states[name].socket_ports}
+        unit.follow_sockets([states[name] for name in state.sockets if name in states])
         unit.can_preserve_source_ip = self._network.can_rewrite
         companion = states.get(companion_of(unit.name), UnitState(id=""))
-        is_ready = state.is_active and companion.active_state in ("activating", "active")
+        # A drain that waits for this process is still to come, and holds calls only for a unit that is ready.
+        awaits_drain = not unit.life.run and companion.active_state == "deactivating"
+        is_ready = state.is_active and (awaits_drain or companion.active_state in ("activating", "active"))
         unit.life.observe(state.invocation, companion.invocation, is_ready=is_ready)
         unit.state, unit.apparmor_problem = state, apparmor_problem(state)
         unit.follow_result(state)
@@ -623,6 +627,7 @@ class Units:
             virtual_network=self._agent.virtual_network if is_known else "",
             resolvers=host_resolvers(),
             preserves_source_ip=bool(callees) and self._network.can_rewrite,
+            can_rewrite=self._network.can_rewrite,
         )
 
 

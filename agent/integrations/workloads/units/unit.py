@@ -3,7 +3,7 @@
 import itertools
 import os
 import time
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
 from pathlib import Path
 from typing import Final
@@ -82,7 +82,10 @@ class Unit:
         self._network_ports = NetworkPorts()
         self._accepting: Accepting = {}  # of its service's ports; while one does not listen, as it last did
         self._silent_ports = definition.more_ports  # those that do not listen
-        self.socket_ports: set[int] = set()  # of its socket units
+        self._socket_ports: set[int] = set()  # of its socket units, like the next two
+        self._socket_udp_ports: set[int] = set()
+        self.accepting_ports: list[int] = []
+        self._peers: tuple[str, ...] = ()
         self.cgroup: Cgroup | None = None
         self._level = 2 if defined_by == name else 3  # of its next cgroup; a template has a slice
         self.activators: tuple[Cgroup, ...] = ()
@@ -110,7 +113,7 @@ class Unit:
         self._stored_ports: UnitPorts | None = None
         with suppress(OSError, msgspec.MsgspecError):
             self._stored_ports = msgspec.json.decode(self.rules_file.read_bytes(), type=UnitPorts)
-            self.withheld_ports = self._stored_ports.withheld
+            self.withheld_ports, self._peers = self._stored_ports.withheld, self._stored_ports.peers
         self.discovery_file = PORTS_FOLDER / f"{self.id}:discovery"
         with suppress(OSError, msgspec.MsgspecError):
             port, self.captured = msgspec.json.decode(self.discovery_file.read_bytes(), type=_Discovery)
@@ -125,6 +128,7 @@ class Unit:
     def follow_discovery(self, status: WorkloadStatus) -> bool:
         """Take over the agent's report, and return whether the ports of its service's registrations have changed."""
         self._set_discovery(self.port, self.captured if status.captured is None else status.captured)
+        self._peers = self._peers if status.captured is None else status.peers
         former = self.registered_ports, self._contested_ports
         self.registered_ports, self._contested_ports = status.registered_ports, status.contested_ports
         return former != (self.registered_ports, self._contested_ports)
@@ -142,6 +146,12 @@ class Unit:
         self._set_discovery(port, self.captured)
         if tcp is not None:
             self.withheld_ports = () if self.definition.is_port_open else withheld_ports(port, registered, own)
+
+    def follow_sockets(self, sockets: Sequence[UnitState]) -> None:
+        """Take over the ports of its socket units."""
+        self._socket_ports = {port for state in sockets for port in state.socket_ports}
+        self._socket_udp_ports = {port for state in sockets for port in state.socket_udp_ports}
+        self.accepting_ports = [port for state in sockets for port in state.accepting_ports]
 
     def follow_result(self, state: UnitState) -> None:
         """Take over systemd's result of its latest run."""
@@ -220,7 +230,7 @@ class Unit:
         for cgroup, descriptor in self._descriptors.items():
             for inode in (cgroup.inode, *_nested_cgroups(descriptor)):
                 yield from (
-                    one for one in tcp.by_cgroup[inode] if not cgroup.is_shared or one.port in self.socket_ports
+                    one for one in tcp.by_cgroup[inode] if not cgroup.is_shared or one.port in self._socket_ports
                 )
 
     def has_foreign_listener(self, tcp: HostListeners) -> bool:
@@ -440,7 +450,9 @@ class Unit:
             open_ports=self.definition.open_ports,
             closes_others=self.definition.closes_other_ports and not self.is_released,
             guarded=tuple(self._guarded),
-            socket_ports=tuple(sorted(self.socket_ports)),
+            socket_ports=tuple(sorted(self._socket_ports)),
+            socket_udp_ports=tuple(sorted(self._socket_udp_ports)),
+            peers=self._peers,
             service=self.definition.service,
             unavailable=status.unavailable if status else (),
             delayed=status.delayed if status else (),
