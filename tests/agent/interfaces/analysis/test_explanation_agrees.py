@@ -47,6 +47,7 @@ ATTEMPTS_MAX = 200  # to see every predicted outcome of a request
 # Sidecars add these to all requests, so explanations leave them out.
 ADDED = re.compile(r"host|content-length|x-request-id|traceparent|x-forwarded-.*|x-envoy-(?!original-).*")
 PERMISSION = re.compile(r"permission \d+")
+BY_POLICY = re.compile("AuthorizationPolicy|ALLOW policies")
 COVERED = (
     "forwarded", "split", "subset", "other service", "failover", "path rewrite", "host rewrite", "header edit",
     "redirect", "direct response", "abort", "preflight", "no route", "no instances", "skipped rule", "tcp",
@@ -274,7 +275,9 @@ def check_records(records: list[TapRecord], status: int, instance: str, found: d
         assert one.status == status
         assert one.route == found["Rule"] or one.verdict == "denied"
     if denials and len(predicted_results(found)) == 1 and len(found["Destinations"]) == 1:
-        assert PERMISSION.findall(denials[-1].reason) == PERMISSION.findall(found["Reason"])
+        reasons = denials[-1].reason, found["Reason"]
+        if not any(BY_POLICY.search(reason) for reason in reasons):  # a policy may select only some instances
+            assert PERMISSION.findall(reasons[0]) == PERMISSION.findall(reasons[1])
 
 
 async def check_entrance(mesh: Entrances, entrance: str, way: Way, request: Request, reached: Counter[str]) -> None:
