@@ -10,6 +10,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from mesh.authz.deciding_rule import DecidingRule
 from mesh.authz.policy import LEARNING
 from mesh.authz.verdict import Verdict
 from mesh.model.intention import WILDCARD, Intention, destination_namespace, wildcard_for
@@ -95,6 +96,22 @@ def _match_outcome(outcome: str) -> tuple[str, dict[str, str]] | None:
     """Return the template for the part of a rule's name that follows its pair, and the values in that part."""
     matches = ((template, re.fullmatch(pattern, outcome)) for pattern, template in _REASONS.items())
     return next(((template, found.groupdict()) for template, found in matches if found), None)
+
+
+def denying_rule(decision: str) -> DecidingRule | None:
+    """Return the rule in a proxy's recorded decision, or None if that is no denial."""
+    word, _colon, rule = decision.partition(": ")
+    if word != "denied":
+        return None
+    pair, _space, outcome = rule.partition(" (")[0].partition(" ")
+    if (found := _match_outcome(outcome)) is None:
+        return DecidingRule(kind="intention" if pair == "default" else "")
+    template, parts = found
+    if "{intention}" in template:
+        return DecidingRule(kind="intention")
+    if parts.get("action") == "deny":
+        return DecidingRule(kind="deny-policy", policy=parts["policy"], needs_http=template != _REASONS[_POLICY])
+    return DecidingRule(kind="allow-policies")
 
 
 def decision_reason(
