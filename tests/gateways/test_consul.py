@@ -5,6 +5,7 @@ import json
 import ssl
 import subprocess
 import time
+from contextlib import ExitStack
 from functools import partial
 
 import pytest
@@ -14,6 +15,7 @@ from tests.support.agents.processes import AgentProcess, cluster_of, wait_until
 from tests.support.agents.proxies import GATEWAY, WORKERS
 from tests.support.agents.proxy_fixtures import run_on
 from tests.support.credentials import issuers
+from tests.support.credentials.key_server import Keys
 from tests.support.gateways.consul_gateways import api_gateway, http_route, rule
 from tests.support.gateways.gateway_agent import WAIT_S, GatewayMesh, gateway_mesh
 from tests.support.host.deadlines import DEADLINE_S
@@ -149,6 +151,38 @@ def test_a_terminating_gateway_enforces_intentions_and_selects_subsets(mesh):
         assert [row["Service"]["Kind"] for row in json.loads(mesh.agent.get("/v1/health/connect/web"))] == [
             "connect-proxy"
         ]
+
+
+@run_on(WORKERS, GATEWAY)
+def test_a_terminating_gateway_fetches_keys_with_the_identity_of_each_linked_service(mesh):
+    def intentions(destination, *sources, **fields):
+        rules = [{"Name": name, "Action": "deny" if name == "*" else "allow"} for name in sources]
+        return {"Kind": "service-intentions", "Name": destination, "Sources": rules, **fields}
+
+    def failing():
+        return [(row["Service"], row["Namespace"]) for row in read(mesh.agent, "/v1/mesh/traffic", "KeyFailures")]
+
+    keys = Keys(mesh.backend("idp", echo=False), 8080)
+    source = {"Remote": {"URI": "http://idp.service.consul/keys"}}
+    valid = {"headers": {"authorization": f"Bearer {issuers.token(at_s=int(time.time())).decode()}"}}
+    with ExternalServer() as server, keys, ExitStack() as stack:
+        stack.callback(keys.shutdown)
+        mesh.apply({"Kind": "jwt-provider", "Name": "idp", "Issuer": issuers.ISSUER, "JSONWebKeySet": source})
+        mesh.apply(intentions("idp", "payroll", "out", "*"))
+        calls = {}
+        for name in ("payroll", "pensions"):
+            external(mesh, name, server, namespace="staff")
+            mesh.apply(intentions(name, f"{name}-clerk", JWT={"Providers": [{"Name": "idp"}]}))
+            calls[name] = caller(mesh, f"{name}-clerk", name)
+        mesh.apply(terminating(*({"Name": name} for name in calls)))
+        mesh.wait(**calls["payroll"], **valid)
+        assert mesh.request(**calls["payroll"]).status == 403
+        wait_until(lambda: failing() == [("pensions", "staff")], timeout_s=WAIT_S, why=failing)
+        mesh.wait(until=403, **calls["pensions"], **valid)
+        assert set(keys.callers) == {"payroll"}
+        mesh.apply(intentions("idp", "pensions", "*"))
+        mesh.wait(**calls["pensions"], **valid)
+        mesh.apply(terminating())
 
 
 @run_on(WORKERS, GATEWAY)

@@ -1,7 +1,7 @@
 """The source of a terminating gateway, which follows each linked service and holds a certificate for it."""
 
 import math
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from dataclasses import replace as with_fields
 from typing import NamedTuple, cast
 
@@ -15,8 +15,11 @@ from agent.host.sidecars.inputs import ClusterInputs
 from agent.host.sidecars.registered import intentions_of
 from agent.host.sidecars.remote_reads import REMOTE_CLUSTERS
 from agent.host.sidecars.scopes import sidecar_scopes
+from mesh.model.catalog import Service
+from mesh.model.check import ServiceHealth
 from mesh.model.query import GetCatalogSummary, ListServiceHealth, ReadQuery
 from mesh.model.scopes import ANY_LABEL, GATEWAYS
+from mesh.model.workload_identity import NAMESPACE_KEY
 from mesh.names import fold
 from mesh.proxy.sidecar_config import SidecarConfig
 from mesh.proxyconfig.gateway_port import registered_port_listeners
@@ -32,6 +35,7 @@ from mesh.proxyconfig.terminating import (
     links_of,
     render_link,
 )
+from mesh.resources.names import service_namespace
 from mesh.traffic.credentials import Credential
 
 LINKS_MAX = 1024  # of one gateway; each has a certificate, which the agent renews
@@ -153,6 +157,15 @@ class TerminatingSource(GatewaySource):
                     (fold(self._host.state.node_name), fold(own.service.service_id)),
                 )
             )
-            sources = self._host.key_sets.sources_for(user, gateway_inputs, result.key_sources)
+            caller = with_fields(gateway_inputs, service=_acting_for(own.service, link, instances))
+            sources = self._host.key_sets.sources_for(user, caller, result.key_sources)
             former = self._rendered[user] = _Rendered(inputs, result._replace(key_sources=sources))
         return former.result
+
+
+def _acting_for(gateway: Service, link: Link, instances: Sequence[ServiceHealth]) -> Service:
+    """Return the gateway with a linked service's name and namespace, under which a failed fetch is reported."""
+    assert gateway.proxy is not None
+    namespace = service_namespace(link.service, (row.service.meta for row in instances))
+    proxy = replace(gateway.proxy, destination_service_name=link.service)
+    return replace(gateway, proxy=proxy, meta={**gateway.meta, NAMESPACE_KEY: namespace})
