@@ -4,7 +4,11 @@ The tests continue with the same installation, in this order: first one with the
 """
 
 import json
+import socket
+import ssl
 import subprocess
+import threading
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import ExitStack, contextmanager
 from pathlib import Path
 
@@ -13,6 +17,7 @@ import yaml
 
 from agent.upgrade.change import RELEASE
 from tests.k8s.control.custom_resources import GATEWAY_API, ISTIO, define
+from tests.k8s.long.operators import create_resource, install_cert_manager, remove
 from tests.k8s.long.released_image import COMMIT, released_image
 from tests.k8s.pods.shop import account, create_namespace, deployment, idle_pod, service
 from tests.k8s.support import (
@@ -39,6 +44,7 @@ from tests.tools.record_release import checkout
 pytestmark = pytest.mark.turn(1, of=3)
 
 NAMESPACE = "shop"
+CERTIFICATES = "cert-manager"  # its namespace
 SIDECAR = {"mesh/mode": "sidecar"}
 SCRIPT = Path(__file__).with_name("outcomes.py").read_text()
 # `api` speaks HTTP, has a sidecar in one version, and is also selected by `api-admin`. `db` is TCP. API stands for the
@@ -164,6 +170,54 @@ def watched_bundles():
         found += process.stdout.read().splitlines()
 
 
+@contextmanager
+def webhook_failures():
+    """Call cert-manager's webhook while the block runs. Yield a list that then has the failures.
+
+    The API server reuses its connection, so a handshake from its network also tests a new one.
+    """
+    address = get("service", "cert-manager-webhook", f"--namespace={CERTIFICATES}")["spec"]["clusterIP"]
+    over, found = threading.Event(), []
+
+    def admit():
+        output = create_resource(CERTIFICATES, "Issuer", "tried", "--dry-run=server", selfSigned={})
+        return "" if " created " in output else output
+
+    def connect():
+        try:
+            with socket.create_connection((address, 443), 10) as tcp:  # the webhook's timeout is longer
+                ssl._create_unverified_context().wrap_socket(tcp).close()
+        except OSError as error:
+            return repr(error)
+        return ""
+
+    def keep_calling(call, pause_s):
+        results = [call()]
+        while not over.wait(pause_s):
+            results.append(call())
+        return results
+
+    with ThreadPoolExecutor() as pool:
+        running = pool.submit(keep_calling, admit, 2), pool.submit(keep_calling, connect, 0.5)
+        try:
+            yield found
+        finally:
+            over.set()
+    reviews, handshakes = (future.result() for future in running)
+    found += filter(None, (*reviews, *handshakes))
+    print(f"\n  {len(reviews)} admission reviews and {len(handshakes)} handshakes; failures: {found}")
+
+
+def strict(name, **fields):
+    spec = {"mtls": {"mode": "STRICT"}, **fields}
+    return {
+        "apiVersion": "security.istio.io/v1",
+        "kind": "PeerAuthentication",
+        "metadata": {"name": name},
+        "spec": spec,
+    }
+
+
 def present_differences():
     with differences() as found:
         pass
@@ -199,7 +253,7 @@ def released(request):
         values += (f"controller.secretNamespaces={{{NAMESPACE}}}", "istioIngressGateway.enabled=true")
         apply(*map(account, NAMED), namespace=NAMESPACE)
         create_namespace("istio-system", "none")
-        define(ISTIO, "gateways", "virtualservices", "authorizationpolicies", "sidecars")
+        define(ISTIO, "gateways", "virtualservices", "authorizationpolicies", "sidecars", "peerauthentications")
         apply(*yaml.safe_load_all(Path(__file__).with_name("istio.yaml").read_text()), namespace=NAMESPACE)
     else:
         values += ("defaultsVersion=0.3",)
@@ -220,6 +274,10 @@ def released(request):
         route("api", namespace=NAMESPACE, parentRefs=[{"name": "edge"}]),
         namespace=NAMESPACE,
     )
+    if is_newest:
+        create_namespace(CERTIFICATES, "node")
+        apply(strict("default"), namespace=CERTIFICATES)
+        cert_manager = install_cert_manager(CERTIFICATES)
     rolled_out(NAMESPACE, "deployment/api-v1", "deployment/api-v2", "deployment/db-v1")
     settle(NAMESPACE)
     with pytest.MonkeyPatch.context() as patch:
@@ -231,27 +289,44 @@ def released(request):
                 patch.setitem(EXPECTED[pod], url, outcome)
         eventually(present_differences, lambda found: not found)
         yield
+    if is_newest:
+        remove(cert_manager, CERTIFICATES)
     kubectl("delete", "namespace", NAMESPACE)
     run("helm", "uninstall", "mesh", f"--namespace={SYSTEM}")
     kubectl("delete", "namespace", SYSTEM)
 
 
 @newest
+def test_even_an_accepted_upgrade_stops_if_it_would_close_a_webhook():
+    apply(strict("webhook", selector={"matchLabels": {"app": "webhook"}}), namespace=CERTIFICATES)
+    before = installation_state()
+    output = attempt(f"--set=acceptUpgrade={RELEASE}")
+    kubectl("delete", "peerauthentication", "webhook", f"--namespace={CERTIFICATES}")
+    assert f"kubectl -n {CERTIFICATES} annotate --overwrite service cert-manager-webhook mesh/open-ports=443" in output
+    assert installation_state() == before
+
+
+@newest
 def test_the_upgrade_lists_lost_limits_and_accounts_fails_no_call_and_changes_no_decision():
     before = installation_state()
-    with differences() as found, watched_bundles() as bundles:
+    with differences() as found, watched_bundles() as bundles, webhook_failures() as failures:
         output = attempt()
         assert "limit: calls to api_shop: lose the timeout of 15 s" in output
         assert "limit: calls to db_shop: lose the idle timeout of 1 h" in output
-        for name in NAMED:
-            assert f"the pods of its service account, {name}_shop, begin to reach it" in output
-        assert output.count("Fix: ") == 2 + len(NAMED), output
+        accounts = [f"{name}_shop" for name in NAMED]
+        accounts += (f"{name}_{CERTIFICATES}" for name in ("cert-manager", "cert-manager-webhook"))
+        for name in accounts:
+            assert f"the pods of its service account, {name}, begin to reach it" in output
+        assert output.count("Fix: ") == 2 + len(accounts), output
         upgrade("image.tag=dev", f"acceptUpgrade={RELEASE}")
     assert not found
+    assert not failures
     assert all(bundles), "without its CA, the webhook rejects new pods"
     assert {one["spec"]["containers"][0]["image"] for one in pods(SYSTEM)} == {IMAGE_NAME}
     after = installation_state()
     assert (after["secrets"], after["bundles"]) == (before["secrets"], before["bundles"])
+    bypassed = ("peerauthentication", "default", f"--namespace={CERTIFICATES}")
+    eventually(lambda: get(*bypassed).get("status"), lambda status: "port 10250" in str(status))
 
 
 @newest
