@@ -732,7 +732,7 @@ NEVER_REACHED = _CONFIGURATION.kind("never-reached", "An earlier match takes all
 NO_DEFAULT_ROUTE = _CONFIGURATION.kind("no-default-route", "Requests that match no rule get 404.", "warning")
 WRONG_PATH = _CONFIGURATION.kind("wrong-path", "A rewrite doubles or drops a slash, or a redirect loops.", "warning")
 TLS_REJECTED = _CONFIGURATION.kind(
-    "tls-rejected", "Callers originate TLS to pods that require mTLS, unless the port is open.", "warning"
+    "tls-rejected", "Callers originate TLS to a pod's port that requires mTLS.", "warning"
 )
 TLS_MISSING = _CONFIGURATION.kind("tls-missing", "A gateway sends plaintext to a port that declares TLS.", "warning")
 NO_PORT = _CONFIGURATION.kind("no-port", "No instance has the named port.", "warning")

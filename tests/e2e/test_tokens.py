@@ -3,8 +3,6 @@
 import json
 import time
 from contextlib import contextmanager
-from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
-from threading import Thread
 
 import httpx
 import pytest
@@ -13,6 +11,7 @@ from tests.e2e.echo_services import world
 from tests.support.agents.proxies import WORKERS
 from tests.support.agents.proxy_fixtures import ALL_SIDES, run_on
 from tests.support.credentials.issuers import ISSUER, jwk, jwks, token
+from tests.support.credentials.key_server import Keys
 from tests.support.credentials.scripted_provider import scripted_provider
 
 pytestmark = pytest.mark.extended
@@ -38,30 +37,6 @@ spec:
     - to: [{operation: {paths: ["/admin*"]}}]
       when: [{key: "request.auth.claims[groups]", notValues: [ops]}]
 """
-
-
-class Keys(ThreadingHTTPServer):
-    """Where the issuer shows its keys."""
-
-    def __init__(self, address, port=0):
-        self.status, self.text, self.fetches = 200, jwks(), 0
-        self.callers = []
-        super().__init__((address, port), _Answer)
-        self.url = f"http://{address}:{self.server_port}/keys"
-        Thread(target=self.serve_forever, kwargs={"poll_interval": 0.05}, daemon=True).start()
-
-
-class _Answer(BaseHTTPRequestHandler):
-    def do_GET(self):
-        self.server.fetches += 1
-        self.server.callers.append(self.headers.get("x-forwarded-client-cert", "").rpartition("/svc/")[2])
-        self.send_response(self.server.status)
-        self.send_header("Content-Length", str(len(self.server.text)))
-        self.end_headers()
-        self.wfile.write(self.server.text.encode())
-
-    def log_message(self, *args):
-        pass
 
 
 @pytest.fixture(scope="module")
