@@ -213,6 +213,7 @@ class EdgeSource(GatewaySource):
         self._resumes_at = 0.0
         self._proxy_id = ""
         self._loading_until: float | None = None
+        self._held_since: float | None = None  # while the first keys of an issuer have not arrived
 
     async def render(
         self, registration: Registration, served: Mapping[str, SidecarConfig], *, needs_all: bool
@@ -271,7 +272,9 @@ class EdgeSource(GatewaySource):
         )
         former = served.get(service.service_id)
         result = await _compute(config, partial(self._renderer.render, inputs, former))
-        self._follow_keys(self._host.key_sets.sources_for(key, own, result.key_sources))
+        awaits_keys = self._awaits_keys(self._host.key_sets.sources_for(key, own, result.key_sources))
+        if awaits_keys and former is not None and not result.config.is_revoked:
+            return Waiting()
         proxy = without_waiting(result.config, former, self._backends.late)
         if not is_run_by_nomad(service):  # its registered address is the host's; its bootstrap has /ready
             proxy = with_ready_listener(proxy, public_address(own, service.proxy), service.port)
@@ -294,6 +297,12 @@ class EdgeSource(GatewaySource):
         self._backends.close()
         self._host.credentials.follow(self._proxy_id)
         super().close()
+
+    def _awaits_keys(self, sources: tuple[KeySource, ...]) -> bool:
+        """Follow the keys of the gateway's issuers. Return whether it is better to keep the former rules for now."""
+        self._held_since = self._host.key_sets.held_since(sources, self._key_sources, self._held_since)
+        self._follow_keys(sources)
+        return self._held_since is not None
 
     def _follow_routes(self, service: Service) -> bool:
         """Follow the routes and the policies of the gateway itself. Return whether they have arrived."""

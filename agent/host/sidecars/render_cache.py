@@ -49,7 +49,8 @@ class Rendered:
     """The result of rendering one sidecar.
 
     `config` is None if the sidecar cannot be served. `warnings` has one sentence for each part of the registration that
-    is not honored. `sources` are all inputs of the rendering.
+    is not honored. `sources` are all inputs of the rendering. From `held_since`, the inbound listener is the former
+    one, because the first keys of an issuer have not arrived.
     """
 
     config: SidecarConfig | None = None
@@ -59,6 +60,7 @@ class Rendered:
     unserved: frozenset[str] = frozenset()
     providers: tuple[str, ...] = ()
     key_sources: tuple[KeySource, ...] = ()
+    held_since: float | None = None
 
 
 def upstreams_without_instances(config: SidecarConfig) -> frozenset[str]:
@@ -181,7 +183,11 @@ class CachedRenderer:
             text = "sidecar %s: upstream %s has no instance with a sidecar: calls to it fail"
             _LOG.log(level, text, proxy_id, upstream)
         key_sources = self._key_sets.sources_for(proxy_id, inputs, result.key_sources)
-        rendered = Rendered(config, warnings, sources, former.virtual, idle, result.providers, key_sources)
+        held_since = None
+        if config and accepted and _serves_same_ports(config, served := former.config or accepted):
+            held_since = self._key_sets.held_since(key_sources, former.key_sources, former.held_since)
+            config = config if held_since is None else replace(config, inbound=served.inbound)
+        rendered = Rendered(config, warnings, sources, former.virtual, idle, result.providers, key_sources, held_since)
         self._rendered[proxy_id] = rendered
         if rendered.key_sources != former.key_sources:
             self._follow_keys()
@@ -214,7 +220,8 @@ class CachedRenderer:
         return store.of(proxy_id), store.of(proxy_id).keys() >= {*needs.certificates, *needs.authorities}
 
     def _keys(self, rendered: Rendered) -> Iterator[object]:
-        return map(self._key_sets.keys, rendered.key_sources)
+        yield from map(self._key_sets.keys, rendered.key_sources)
+        yield from map(self._key_sets.is_awaited, rendered.key_sources)
 
     def _entries_of(self, sidecar: Sidecar, providers: Iterable[str]) -> Iterator[object]:
         """Yield the parts of the effective configuration that the sidecar is rendered from."""
@@ -282,6 +289,16 @@ class CachedRenderer:
                 name: cluster.value(intentions_of(name), ()) for name in workload_ports(sidecar.proxy).destinations
             },
         )
+
+
+def _serves_same_ports(config: SidecarConfig, former: SidecarConfig) -> bool:
+    """Return whether the former inbound listener fits a configuration, so that it can stay in use."""
+
+    def ports(of: SidecarConfig) -> list[object]:
+        listeners = of.inbound.ports if of.inbound else ()
+        return [(port.bind_address, port.bind_port, port.local_address, port.local_port) for port in listeners]
+
+    return config.service == former.service and not config.is_revoked and ports(config) == ports(former)
 
 
 def _servable_part(wanted: SidecarConfig, former: SidecarConfig | None) -> tuple[SidecarConfig | None, list[str]]:
