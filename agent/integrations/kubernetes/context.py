@@ -11,15 +11,18 @@ from agent.integrations.kubernetes.client import KubeClient
 from agent.integrations.kubernetes.events import Events
 from agent.integrations.kubernetes.informer import Informer, Pending
 from agent.integrations.kubernetes.metrics import TaskStats
+from agent.integrations.kubernetes.resources.custom import CustomResources
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.gateways.exposure import Exposure
 from mesh.kubernetes.intention_gaps import PodGroup
 from mesh.kubernetes.kinds import ENDPOINT_SLICE, NAMESPACE, NODE, POD, SERVICE, SERVICE_ACCOUNT, Key
 from mesh.kubernetes.objects import Object, Pod, Service
 from mesh.kubernetes.outsiders.api_server import REGISTRATION_KINDS, ApiCalls, Registration, api_calls
-from mesh.kubernetes.resources.cluster import Cluster
+from mesh.kubernetes.resources.call_rules import CallRules
+from mesh.kubernetes.resources.cluster import Cluster, Origin
 from mesh.kubernetes.resources.grants import ROLE, ROLE_BINDING, Grant, grant_advice
-from mesh.kubernetes.resources.kinds import Resource
+from mesh.kubernetes.resources.kinds import WATCHED, Resource
+from mesh.kubernetes.resources.recent_writes import RecentWrites
 from mesh.kubernetes.resources.wanted import Wanted
 from mesh.kubernetes.sync.endpoints import EndpointSlice
 from mesh.kubernetes.sync.to_mesh import is_synced
@@ -55,6 +58,9 @@ class Context:
         self.nodes = Informer(kube, NODE, Object)
         self.grants = Informer(kube, ROLE_BINDING, Grant, {"fieldSelector": f"metadata.name={ROLE}"})
         self.registrations = registration_informers(kube)
+        self.writes = RecentWrites()
+        kinds = (kind for kind in WATCHED.values() if kind.api in config.apis)
+        self.resources = CustomResources(kube, kinds, written=self._note_write)
         self._informers: tuple[Informer[Any], ...] = (
             self.namespaces,
             self.pods,
@@ -93,6 +99,23 @@ class Context:
             shares_istio_egress=self.config.gateways.shares_istio_egress,
             accounts=self.accounts.objects,
         )
+
+    def call_rules(self) -> CallRules:
+        """Return the resources that decide about calls."""
+        return CallRules(self.cluster(self.resources.known()))
+
+    async def watch_writes(self) -> None:
+        """Keep `resources` and `writes` current until cancelled. Every replica needs them, for warnings and events."""
+
+        def note(before: Service | None, after: Service | None) -> None:
+            if after and self.services.synced.is_set() and (before is None or before.spec != after.spec):
+                self._note_write(Origin(SERVICE.name, after.key))
+
+        with self.services.listening(note):
+            await self.resources.run()
+
+    def _note_write(self, origin: Origin) -> None:
+        self.writes.receive_write(origin, trio.current_time())
 
     def api_calls(self) -> ApiCalls:
         """Return the API server's calls to Services."""

@@ -31,7 +31,7 @@ async def run_controller(context: Context, identity: str) -> None:
     async with trio.open_nursery() as nursery:
         nursery.start_soon(server.run)
         nursery.start_soon(forward_errors, "controller", partial(context.agent.call, "PUT", INTERNAL_ERRORS_PATH))
-        nursery.start_soon(validator.parents.run)
+        nursery.start_soon(context.watch_writes)
         nursery.start_soon(webhook.run)
         await nursery.start(enroller.run)
         await nursery.start(context.run)

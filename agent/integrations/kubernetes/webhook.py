@@ -15,7 +15,6 @@ from agent.common.http.request import ApiRequest, ApiResponse, Route, json_respo
 from agent.integrations.kubernetes.client import ApiError
 from agent.integrations.kubernetes.context import Context
 from agent.integrations.kubernetes.informer import Informer
-from agent.integrations.kubernetes.resources.custom import CustomResources
 from agent.integrations.kubernetes.resources.mesh_settings import read_entry, validate_settings
 from agent.system.error_isolation import isolate
 from mesh.errors import ConfigError, InvalidRequest, MeshError, Overloaded, PermissionDenied, Unreachable
@@ -29,13 +28,13 @@ from mesh.kubernetes.injection.namespace_limits import (
 )
 from mesh.kubernetes.injection.pod import Injection, Injector
 from mesh.kubernetes.kinds import CONFIG_MAP, NAMESPACE, SECRET, Json, Key
-from mesh.kubernetes.objects import Object
+from mesh.kubernetes.objects import Object, Pod
 from mesh.kubernetes.pod_settings.values import name
 from mesh.kubernetes.resources.analysis import Analyzed
 from mesh.kubernetes.resources.apply_analysis import SKIPPED, WAIT_S, WAITING_MAX, Budget, Proposal, analysis_path
-from mesh.kubernetes.resources.cluster import Origin
+from mesh.kubernetes.resources.cluster import Cluster, Origin
 from mesh.kubernetes.resources.gateway_api import DECIDING_KINDS
-from mesh.kubernetes.resources.kinds import WATCHED
+from mesh.kubernetes.resources.recent_writes import with_recent
 from mesh.kubernetes.resources.validation import INTENTIONS, Verdict, Write, WriteReview, proposal_of, validate
 from mesh.kubernetes.resources.wanted import EntryKey
 from mesh.model.config_entry import ConfigEntry
@@ -45,6 +44,8 @@ from mesh.resources.ingress.schemas import INGRESS_CLASS
 _REVIEW_BYTES_MAX: Final = 4 << 20  # the API server accepts objects of up to 3 MiB
 _LOOKUPS_MAX: Final = 4  # concurrent reads from the API server, since callers are not authenticated
 _VALIDATION_S: Final = 3.0  # the webhook's timeout in the chart
+_WATCH_S: Final = 0.1  # until the caches have the previous object of a file
+_PARENT_KINDS: Final = (*DECIDING_KINDS, INGRESS_CLASS, INTENTIONS, SERVICE_ENTRY)
 
 
 class Webhook:
@@ -118,10 +119,6 @@ class Validator:
 
     def __init__(self, context: Context) -> None:
         self._context = context
-        kinds = (WATCHED[name] for name in (*DECIDING_KINDS, INGRESS_CLASS, INTENTIONS, SERVICE_ENTRY))
-        self.parents = CustomResources(
-            context.kube, (kind for kind in kinds if kind.api in context.config.apis), lambda: None
-        )
         self._thread = trio.CapacityLimiter(1)  # a large resource must not delay the agents' requests
         self._analysis_thread = trio.CapacityLimiter(1)
         self._budget, self._turn = Budget(), trio.Lock()
@@ -138,28 +135,40 @@ class Validator:
         write, config = _write_of(http_request), self._context.config
         if config.admits_invalid:
             return _response(write, Verdict())
-        cluster = self._context.cluster(self.parents.known())
         with trio.move_on_after(_VALIDATION_S):
-            async with self._thread:
-                if (write.object or write.old_object or {}).get("kind") == CONFIG_MAP.name:
-                    verdict = await trio.to_thread.run_sync(validate_settings, write, config.namespace, _read)
-                else:
-                    # Any pod can call this route, so it reports on pods only in a chart without the other webhook.
-                    has_analysis = config.installation and config.installation.tls_secret
-                    pods = [] if has_analysis else list(self._context.pods.objects.values())
-                    check = partial(
-                        validate, write, cluster, config, _read, pods, read_entry=read_entry, checks_references=True
-                    )
-                    verdict = await trio.to_thread.run_sync(check)
+            cluster = self._cluster()
+            verdict = await self._verdict(write, cluster)
+            if verdict.warnings:
+                await trio.sleep(_WATCH_S)
+                if ((later := self._cluster()).resources, later.services) != (cluster.resources, cluster.services):
+                    verdict = await self._verdict(write, later)
             return _response(write, verdict)
         raise Overloaded("the controller is busy with other resources")
+
+    def _cluster(self) -> Cluster:
+        """Return the cached objects to which another can refer."""
+        known = self._context.resources.known()
+        return self._context.cluster({kind: known[kind] for kind in _PARENT_KINDS if kind in known})
+
+    async def _verdict(self, write: Write, cluster: Cluster) -> Verdict:
+        config = self._context.config
+        async with self._thread:
+            if (write.object or write.old_object or {}).get("kind") == CONFIG_MAP.name:
+                return await trio.to_thread.run_sync(validate_settings, write, config.namespace, _read)
+            # Any pod can call this route, so it reports on pods only in a chart without the other webhook.
+            has_analysis = config.installation and config.installation.tls_secret
+            pods = [] if has_analysis else list(self._context.pods.objects.values())
+            check = partial(
+                validate, write, cluster, config, _read, pods, read_entry=read_entry, checks_references=True
+            )
+            return await trio.to_thread.run_sync(check)
 
     async def _analyze(self, http_request: ApiRequest) -> ApiResponse:
         key = await trio.Path(self._context.config.tls_dir, "tls.key").read_bytes()  # it can be replaced
         if not hmac.compare_digest(f"/analyze/{http_request.captures['secret']}".encode(), analysis_path(key).encode()):
             raise PermissionDenied("only the API server may request an analysis")
         context, write, warnings = self._context, _write_of(http_request), list[str]()
-        cluster = context.cluster(self.parents.known())
+        cluster = self._cluster()
         pods, groups = list(context.pods.objects.values()), list(context.pod_groups.counts)
         is_complete = False
         with trio.move_on_after(WAIT_S), isolate("the webhook", "analyzing an object", expected=(InvalidRequest,)):
@@ -169,10 +178,27 @@ class Validator:
             warnings = await self._in_thread(partial(proposal.warnings, (), pods, groups))  # in case time runs out
             of_secrets = [*proposal.secret_warnings(await self._absent(proposal.secrets))]
             warnings += of_secrets
-            if rows := await self._analysis(proposal):
-                warnings = await self._in_thread(partial(proposal.warnings, rows, pods, groups)) + of_secrets
+            began_at, rows = trio.current_time(), await self._analysis(proposal)
+            found = await self._in_thread(partial(proposal.warnings, rows, pods, groups)) if rows else []
+            again = await self._with_recent_writes(proposal, pods, began_at) if found else None
+            if again and (later := await self._analysis(again)) is not None:
+                found = await self._in_thread(partial(again.warnings, later, pods, groups))
+            warnings = found + of_secrets if rows else warnings
             is_complete = rows is not None
         return _response(write, Verdict(warnings=tuple(warnings if is_complete else (SKIPPED, *warnings))))
+
+    async def _with_recent_writes(self, proposal: Proposal, pods: Sequence[Pod], began_at: float) -> Proposal | None:
+        """Return the input for another analysis, if the one at `began_at` may have lacked an earlier object."""
+        context, origin = self._context, proposal.wanted.origin
+        await trio.sleep_until(began_at + _WATCH_S)
+        synced_at = context.writes.synced_at(origin.key.namespace, context.services.objects, pods)
+        await trio.sleep_until(synced_at)
+        proposal = msgspec.structs.replace(
+            proposal, cluster=proposal.cluster._replace(services=self._cluster().services)
+        )
+        recent = context.writes.before(origin, trio.current_time())
+        again = await self._in_thread(partial(with_recent, proposal, recent, context.resources.known(), _read))
+        return again if synced_at > began_at or again.related != proposal.related else None
 
     async def _in_thread[T](self, work: Callable[[], T]) -> T:
         return await trio.to_thread.run_sync(work, abandon_on_cancel=True, limiter=self._analysis_thread)

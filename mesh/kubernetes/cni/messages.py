@@ -61,12 +61,14 @@ class Problem(msgspec.Struct, frozen=True, tag=True):
     """A warning about a pod, or about the node if `pod` is None.
 
     The controller words a warning about a pod's connections from `service`, its target `port` and the `callers`' IPs.
+    For `JwtRejected`, `message` is the body of the proxy's response.
     """
 
     reason: Literal[
         "CniConflict",
         "CniNotInstalled",
         "EnrollmentFailed",
+        "JwtRejected",
         "NodePortInUse",
         "NodeSetupFailed",
         "OutsideCallersCutOff",

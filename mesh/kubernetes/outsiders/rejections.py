@@ -1,6 +1,6 @@
 """Finds the connections to pods that fail, in the counters of an agent's proxies.
 
-No object reveals these problems: a caller outside the mesh, or a target port at which nothing listens.
+No object reveals these problems: a caller outside the mesh, a target port at which nothing listens, or an invalid JWT.
 `connection_events` words them.
 """
 
@@ -18,13 +18,16 @@ from mesh.proxy.sidecar_config import LOCAL_APPLICATION
 
 REJECTION: Final = Problem("OutsideCallersCutOff", "")
 REFUSAL: Final = Problem("PortRefused", "")
+INVALID_JWT: Final = Problem("JwtRejected", "")
+CONNECTION_REASONS: Final = (REJECTION.reason, REFUSAL.reason, INVALID_JWT.reason)
 REFUSALS_MIN: Final = 3  # in one round without any success; an application that restarts also has successes
 
 _HANDSHAKES: Final = "mesh_tls_handshake_failures_total"
 _PEERS: Final = "mesh_inbound_rejected_connections_total"
 _CONNECTS: Final = "envoy_cluster_upstream_cx_total"
 _FAILED: Final = "envoy_cluster_upstream_cx_connect_fail"
-_SAMPLE: Final = re.compile(rf"^({_HANDSHAKES}|{_PEERS}|{_CONNECTS}|{_FAILED})\{{(.*)\}} (\S+)$", re.MULTILINE)
+_JWTS: Final = "mesh_inbound_bad_tokens_total"
+_SAMPLE: Final = re.compile(rf"^({_HANDSHAKES}|{_PEERS}|{_CONNECTS}|{_FAILED}|{_JWTS})\{{(.*)\}} (\S+)$", re.MULTILINE)
 _LABEL: Final = re.compile(r'(\w+)="([^"]*)"')
 
 
@@ -34,6 +37,7 @@ class _Increases:
     def __init__(self) -> None:
         self.counts = Counter[str]()  # by metric
         self.callers: set[str] = set()
+        self.jwt_errors: set[str] = set()
 
 
 class Rejections:
@@ -55,6 +59,8 @@ class Rejections:
             port = ports.setdefault(labels.get("service_port", ""), _Increases())
             if metric == _PEERS:
                 port.callers.add(labels["source_address"])
+            elif metric == _JWTS:
+                port.jwt_errors.add(labels["reason"])
             elif labels.get("cause") in OUTSIDE_CAUSES or labels.get("envoy_cluster_name") == LOCAL_APPLICATION:
                 port.counts[metric] += increase
         # A pod that starts or stops refuses connections, and the ready ones would be blamed.
@@ -77,3 +83,4 @@ def _problems(service: WorkloadService, port_name: str, increases: _Increases) -
         yield replace(REJECTION, port=port, callers=tuple(sorted(increases.callers)[:REJECTED_PEERS_MAX]))
     if port and counts[_FAILED] >= max(REFUSALS_MIN, counts[_CONNECTS]):
         yield replace(REFUSAL, port=port)
+    yield from (replace(INVALID_JWT, message=error) for error in sorted(increases.jwt_errors))

@@ -90,10 +90,21 @@ class GatewayObjects:
         known, references = self._cluster.resources, objects_at(route.spec, "parentRefs")
         parents = dict.fromkeys(resolve_reference(ref, route.metadata.namespace, GATEWAY) for ref in references)
         return [
-            f"spec.parentRefs: {parent} does not exist; create it, or correct the name and the namespace"
+            f"spec.parentRefs: {parent} does not exist; {self._parent_fix(parent, route)}"
             for parent in parents
             if parent.kind in known.keys() & {GATEWAY, LISTENER_SET} and parent.key not in known[parent.kind]
         ]
+
+    def _parent_fix(self, parent: Origin, route: Resource) -> str:
+        """Name an object of another kind with the parent's name. Those of other namespaces must stay unknown."""
+        fix = "create it, or correct the name and the namespace"
+        if parent.key.namespace != route.key.namespace:
+            return fix
+        if parent.key in self._cluster.services:
+            return f'to attach the route to the Service of that name, add kind: Service and group: "". Otherwise {fix}'
+        if parent.key in self._cluster.of(LISTENER_SET):
+            return f"to attach the route to the ListenerSet of that name, add kind: ListenerSet. Otherwise {fix}"
+        return fix
 
     def backends(self) -> frozenset[Key]:
         """Return the Services that Mesh's routes and Ingresses lead to."""

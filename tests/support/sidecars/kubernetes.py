@@ -67,7 +67,10 @@ class Cluster:
     def apply(self, *objects):
         setters = {Pod: self.index.set_pod, Service: self.index.set_service, EndpointSlice: self.index.set_slice}
         for one in objects:
-            setters[type(one)](one.key, one)
+            if type(one) is Object:
+                self.index.set_namespace(one.key.name, one)
+            else:
+                setters[type(one)](one.key, one)
 
     def delete(self, kind, name):
         (self.index.set_pod if kind == "pod" else self.index.set_service)(Key("shop", name), None)

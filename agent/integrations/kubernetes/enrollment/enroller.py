@@ -28,7 +28,7 @@ from mesh.kubernetes.enrollment.placement import Placement, is_mirror
 from mesh.kubernetes.kinds import POD, Key
 from mesh.kubernetes.objects import Pod
 from mesh.kubernetes.outsiders.connection_events import connection_events
-from mesh.kubernetes.outsiders.rejections import REFUSAL, REJECTION
+from mesh.kubernetes.outsiders.rejections import CONNECTION_REASONS
 from mesh.kubernetes.pod_settings.selection import has_container
 from mesh.kubernetes.settings import GUARD_CONTAINER
 from mesh.kubernetes.workload import WAIT_S, Assignment, Enrollment
@@ -170,7 +170,7 @@ class Enroller:
             problem = msgspec.json.decode(request.body, type=Problem)
         except (msgspec.DecodeError, UnicodeDecodeError) as error:
             return text_response(f"invalid problem: {error}", status=400)
-        is_about_connections = problem.reason in (REJECTION.reason, REFUSAL.reason)
+        is_about_connections = problem.reason in CONNECTION_REASONS
         if not caller.node:  # a sidecar may cause only the events that the controller words
             if not is_about_connections:
                 raise PermissionDenied("only node agents may report this problem")
@@ -190,15 +190,13 @@ class Enroller:
         return json_response(None)
 
     def _warn_of_connections(self, problem: Problem, placement: Placement, *, is_trusted: bool) -> None:
-        services, pods = self._context.services.objects, self._context.pods.objects.values()
+        rules, pods = self._context.call_rules(), self._context.pods.objects.values()
 
         def is_in_mesh(pod: Pod) -> bool:
             found = self._workloads.cached(PodId(pod.key, pod.metadata.uid))
             return found is not None and found.workload is not None
 
-        for event in connection_events(
-            problem, placement, services, pods, is_trusted=is_trusted, is_in_mesh=is_in_mesh
-        ):
+        for event in connection_events(problem, placement, rules, pods, is_trusted=is_trusted, is_in_mesh=is_in_mesh):
             self._context.events.warn(event.kind, event.subject, event.reason, event.message)
 
     async def _is_released(self, request: ApiRequest) -> ApiResponse:

@@ -12,6 +12,7 @@ from agent.integrations.kubernetes.informer import Informer, Pending
 from mesh.errors import Unreachable
 from mesh.kubernetes.kinds import Key, Kind
 from mesh.kubernetes.objects import Object
+from mesh.kubernetes.resources.cluster import Origin
 from mesh.kubernetes.resources.kinds import BUILT_IN, DEFINITION, CustomKind, Definition, Resource
 
 RETRY_S: Final = 2.0
@@ -29,13 +30,22 @@ async def read_resources(kube: KubeClient, kind: CustomKind) -> Mapping[Key, Res
 
 
 class CustomResources:
-    """The objects of several kinds. `changed` is called after each change, and `synced` is set once all are known."""
+    """The objects of several kinds. `changed` is called after each change, and `synced` is set once all are known.
 
-    def __init__(self, client: KubeClient, kinds: Iterable[CustomKind], changed: Callable[[], None]) -> None:
+    `written` receives each object that is created, or gets another spec, after the first list of its kind.
+    """
+
+    def __init__(
+        self,
+        client: KubeClient,
+        kinds: Iterable[CustomKind],
+        changed: Callable[[], None] = lambda: None,
+        written: Callable[[Origin], None] = lambda _origin: None,
+    ) -> None:
         self.synced = trio.Event()
         self._client = client
         self._kinds = {kind.definition: kind for kind in kinds}
-        self._changed = changed
+        self._changed, self._written = changed, written
         self._definitions = Informer(client, DEFINITION, Object, only_names=True)  # the schemas take megabytes
         self._running: dict[str, tuple[Informer[Resource], trio.CancelScope]] = {}
         self._absent: set[str] = set()
@@ -94,10 +104,15 @@ class CustomResources:
     def _start(self, name: str, served: Kind, nursery: trio.Nursery) -> None:
         if name not in self._running:
             self._running[name] = Informer(self._client, served, Resource), trio.CancelScope()
-            nursery.start_soon(self._follow, *self._running[name])
+            nursery.start_soon(self._follow, name, *self._running[name])
 
-    async def _follow(self, informer: Informer[Resource], scope: trio.CancelScope) -> None:
-        with scope, informer.listening(lambda _before, _after: self._changed()):
+    async def _follow(self, name: str, informer: Informer[Resource], scope: trio.CancelScope) -> None:
+        def note(before: Resource | None, after: Resource | None) -> None:
+            if after and informer.synced.is_set() and (before is None or before.spec != after.spec):
+                self._written(Origin(name, after.key))
+            self._changed()
+
+        with scope, informer.listening(note):
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(informer.run)
                 await informer.synced.wait()

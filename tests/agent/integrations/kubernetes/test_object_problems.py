@@ -20,6 +20,8 @@ from mesh.kubernetes.controller_config import ControllerConfig, GatewaysConfig, 
 from mesh.kubernetes.enrollment.accounts import PodPort
 from mesh.kubernetes.intention_gaps import PodGroup
 from mesh.kubernetes.resources.apply_analysis import CREDIT_S, PAUSE_S, SKIPPED, WAIT_S, WAITING_MAX, analysis_path
+from mesh.model.catalog import Node, Proxy, Service
+from mesh.model.command import Register
 from tests.mesh.kubernetes.resources.clusters import CLASS, EDGE, manifest
 from tests.support.peers.kubernetes_api import ApiServer, context_of
 from tests.support.state.api_server import MemoryBackend, all_routes
@@ -50,6 +52,7 @@ class Cluster:
         self.server.define("VirtualService", "DestinationRule", "Gateway.networking.istio.io", "ServiceIntentions")
         self.server.define("PeerAuthentication", "GatewayClass", "Gateway", "HTTPRoute")
         backend, runtime = MemoryBackend(), Runtime(seed=1)
+        self._backend = backend
         statuses = GatewayStatusApi(backend, "dc1", GatewayReader("dc1", runtime.unix_time_s))
         self._routes = (*all_routes(backend, runtime), *statuses.routes())
         self._config = ControllerConfig(
@@ -64,10 +67,10 @@ class Cluster:
         context = context_of(self._config, self.server, self._routes, self.delays)
         self._validator = Validator(context)
         async with trio.open_nursery() as nursery:
+            nursery.start_soon(context.watch_writes)
             await nursery.start(context.run)
             nursery.start_soon(follow_resources, context)
-            nursery.start_soon(self._validator.parents.run)
-            await self._validator.parents.synced.wait()
+            await context.resources.synced.wait()
             yield context
             nursery.cancel_scope.cancel()
 
@@ -85,6 +88,16 @@ class Cluster:
             assert review["allowed"]
             found += review["warnings"]
         return list(dict.fromkeys(found))
+
+    async def add_pod(self):
+        """Put an HTTP instance of shop/web into the catalog."""
+        meta = {"namespace": "shop", "external-source": "kubernetes", "tier": "a"}
+        proxy = Proxy(destination_service_name="web_shop", local_service_port=8080, config={"protocol": "http"})
+        for service in (
+            Service("web", "web_shop", port=8080, meta=meta),
+            Service("web-proxy", "web-proxy", port=21000, kind="connect-proxy", meta=meta, proxy=proxy),
+        ):
+            await self._backend.apply(Register(Node("n1", "10.0.0.1"), service=service))
 
     def events(self, namespace="shop"):
         return [(event["reason"], event["message"]) for event in self.server.events(namespace)]
@@ -149,6 +162,60 @@ async def test_intentions_are_analyzed_together_with_the_others_of_their_destina
     async with cluster.controller():
         assert any("did you mean frontend?" in text for text in await cluster.warnings(intentions("shop/b", "job")))
         assert not any("frontend" in text for text in await cluster.warnings(intentions("bank/b", "frontned")))
+
+
+async def test_a_parent_without_a_kind_gets_a_hint_at_the_service_of_its_own_namespace(cluster, simulated_clock):
+    cluster.server.put("services", {"metadata": {"namespace": "shop", "name": "web"}})
+    spec = "{parentRefs: [{name: web, namespace: shop}]}"
+    async with cluster.controller():
+        (own,), (other,) = [await cluster.warnings(manifest("HTTPRoute", f"{at}/a", spec)) for at in ("shop", "bank")]
+    assert 'add kind: Service and group: ""' in own
+    assert "Service" not in other
+
+
+JWT_RULES = "{jwtRules: [{issuer: a, jwksUri: 'https://idp.test/keys'}]}"
+NEEDS_JWT = "{rules: [{from: [{source: {requestPrincipals: ['*']}}]}]}"
+TO_SUBSET = [{"route": [{"destination": {"host": "web", "subset": "a"}}]}]
+
+
+@pytest.mark.parametrize(
+    ("first", "second"),
+    [
+        (manifest("RequestAuthentication", "shop/a", JWT_RULES), manifest("AuthorizationPolicy", "shop/a", NEEDS_JWT)),
+        (
+            manifest("DestinationRule", "shop/web", "{host: web, subsets: [{name: a, labels: {tier: a}}]}"),
+            route("shop/web", http=TO_SUBSET),
+        ),
+        (SHARED, route("shop/web", hosts=["www.test"], gateways=["istio-system/edge"])),
+    ],
+    ids=["issuer", "subset", "gateway"],
+)
+async def test_an_object_is_analyzed_with_the_previous_one_of_its_file(cluster, first, second, simulated_clock):
+    cluster.server.define("RequestAuthentication", "AuthorizationPolicy")
+    await cluster.add_pod()
+    async with cluster.controller():
+        await trio.sleep(5)
+        alone = await cluster.warnings(second)
+        cluster.delays["/v1/owners/kubernetes/kubernetes"] = 20  # the leader is slow
+        cluster.server.apply(manifest("VirtualService", "shop/invalid", "{hosts: [a], http: [{timeout: soon}]}"))
+        cluster.server.apply(first)
+        together = await cluster.warnings(second)
+        await trio.sleep(200)
+        assert alone != together == await cluster.warnings(second)
+
+
+async def test_a_route_waits_for_the_running_pods_of_a_new_service(cluster, simulated_clock):
+    async def sync():
+        await trio.sleep(1)
+        await cluster.add_pod()
+
+    status = {"conditions": [{"type": "Ready", "status": "True"}]}
+    metadata = {"namespace": "shop", "name": "web", "labels": {"tier": "a"}}
+    cluster.server.put("pods", {"metadata": metadata, "status": status})
+    async with cluster.controller(), trio.open_nursery() as nursery:
+        cluster.server.put("services", {"metadata": metadata, "spec": {"selector": {"tier": "a"}}})
+        nursery.start_soon(sync)
+        assert not await cluster.warnings(route("shop/web"))
 
 
 async def test_an_unchanged_object_gets_no_warning(cluster, simulated_clock):

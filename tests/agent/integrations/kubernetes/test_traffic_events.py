@@ -1,6 +1,7 @@
 """Denied calls and suspects become events for the teams at their ends."""
 
 import json
+import math
 from datetime import UTC, datetime, timedelta
 
 import pytest
@@ -9,11 +10,13 @@ import trio
 from agent.common.http.request import Route, json_response
 from agent.integrations.kubernetes.traffic_events import report_traffic
 from mesh.kubernetes.controller_config import ControllerConfig
-from mesh.kubernetes.traffic_events import Owners, traffic_events
+from mesh.kubernetes.resources.call_rules import CallRules
+from mesh.kubernetes.traffic_events import Observed, Owners, traffic_events
+from tests.mesh.kubernetes.resources.clusters import cluster_of, manifest
 from tests.sim.incidents import Application, inject
 from tests.support.agents.incident_api import traffic_body
 from tests.support.peers.kubernetes_api import ApiServer, context_of
-from tests.support.sidecars.kubernetes import Cluster, pod, service
+from tests.support.sidecars.kubernetes import Cluster, namespace, pod, service
 
 
 def edge(source, destination, denied=1):
@@ -25,19 +28,39 @@ def connections(caller, host, outcome, protocol="tcp", age_s=0):
     return {"Service": caller, "Host": host, "Port": 443, "Outcome": outcome, "Protocol": protocol, "LastAt": at}
 
 
-async def events_of(services, edges=(), hosts=(), pods=(), traffic=None, ports=()):
-    """Return the messages after ten minutes by namespace, object and reason. Each event was written once."""
+async def events_of(
+    services, edges=(), hosts=(), pods=(), traffic=None, ports=(), resources=(), decision=None, slices=None
+):
+    """Return the messages after ten minutes by namespace, object and reason. Each event was written once.
+
+    `decision` is that of a tapped call. Without `slices`, each Service has a ready endpoint.
+    """
     server = ApiServer("shop", "bank")
     for name in services:
-        namespace, _, name = name.partition("/")
-        server.put("services", {"metadata": {"namespace": namespace, "name": name}, "spec": {"ports": list(ports)}})
+        within, _, name = name.partition("/")
+        metadata = {"namespace": within, "name": name}
+        spec = {"ports": list(ports), "clusterIPs": [f"10.96.0.{len(server.objects['services'])}"]}
+        server.put("services", {"metadata": metadata, "spec": spec})
+        for fields in [{"endpoints": [{"addresses": ["10.0.0.1"]}]}] if slices is None else slices:
+            labels = {"kubernetes.io/service-name": name}
+            server.put("endpointslices.discovery.k8s.io", {"metadata": metadata | {"labels": labels}, **fields})
+    for resource in resources:
+        server.define(resource[0])
+        server.apply(manifest(*resource))
+
+    async def tap(_request):
+        await trio.sleep(1 if decision else math.inf)
+        return json_response({"Decision": decision})
+
     traffic = traffic or {"WindowS": 60, "Missing": [], "Edges": edges, "Services": []}
     routes = (
         Route("GET", "/v1/mesh/traffic", lambda _: json_response(traffic)),
         Route("GET", "/v1/mesh/egress", lambda _: json_response({"Hosts": hosts})),
+        Route("GET", "/v1/mesh/tap", tap),
     )
     context = context_of(ControllerConfig(), server, routes)
     async with trio.open_nursery() as nursery:
+        nursery.start_soon(context.watch_writes)
         await nursery.start(context.run)
         nursery.start_soon(report_traffic, context, Cluster(*pods).index)
         await trio.sleep(600)
@@ -150,7 +173,119 @@ async def test_a_suspect_has_the_cause_that_the_metrics_show(traffic, target, ex
 def test_the_metrics_from_before_the_fix_of_a_protocol_cause_no_second_event():
     def key(name):
         fixed = service("db", {"name": name, "port": 6379})
-        (event,) = traffic_events((), (), {"db_shop"}, Owners({fixed.key: fixed}, ()))
+        (event,) = traffic_events(
+            Observed(not_http=frozenset({"db_shop"})), Owners({fixed.key: fixed}, ()), CallRules(cluster_of())
+        )
         return event.key
 
     assert key("http") == key("tcp-redis")
+
+
+DB = service("db", {"port": 80}), pod()
+POLICIES = (
+    ("AuthorizationPolicy", "shop/no-admin", "{action: DENY}"),
+    ("AuthorizationPolicy", "shop/readers", "{selector: {matchLabels: {tier: a}}}"),
+    ("AuthorizationPolicy", "shop/unrelated", "{selector: {matchLabels: {tier: b}}}"),
+    ("AuthorizationPolicy", "bank/no-admin", "{action: DENY}"),
+)
+INTENTIONS = "ServiceIntentions", "shop/to-db", "{destination: {name: db}}"
+
+
+@pytest.mark.parametrize(
+    ("rule", "resources", "named", "fix"),
+    [
+        ("*=>db_shop deny by policy no-admin", POLICIES, {"shop/no-admin"}, "change that rule"),
+        ("*=>db_shop deny by policy no-admin needs http", POLICIES, {"shop/no-admin"}, "`ports`"),
+        ("*=>db_shop no policy allows it", POLICIES, {"shop/readers"}, "add a rule"),
+        ("web_bank=>db_shop deny", (*POLICIES, INTENTIONS), {"shop/to-db"}, "{name: web, namespace: bank}"),
+        ("default", POLICIES, set(), "in a ServiceIntentions for this Service"),
+        (None, POLICIES, {"shop/no-admin", "shop/readers"}, "change that policy, or allow the source"),
+        (None, (), set(), "no intention allows them. Fix"),
+    ],
+)
+async def test_a_denial_names_the_deciding_resource_only_to_its_own_namespace(
+    rule, resources, named, fix, autojump_clock
+):
+    decision, edges = rule and f"denied: {rule}", [edge("web_bank", "db_shop"), edge("web_shop", "db_shop")]
+    found = await events_of(["shop/db", "bank/web"], edges[:1], pods=DB, resources=resources, decision=decision)
+    message = found["shop Service/db CallsDenied"]
+    assert {name for _kind, name, _spec in resources if name in message} == named
+    assert fix in message
+    assert not [name for name in named if name in found["bank Service/web UpstreamDenied"]]
+    found = await events_of(["shop/db", "shop/web"], edges[1:], pods=DB, resources=resources, decision=decision)
+    assert found["shop Service/web UpstreamDenied"] == found["shop Service/db CallsDenied"]
+
+
+def route(name, fields):
+    return "VirtualService", name, f"{{hosts: [db.shop.svc.cluster.local], http: [{{{fields}}}]}}"
+
+
+@pytest.mark.parametrize(
+    ("resource", "setting"),
+    [
+        (route("shop/db", "timeout: 5ms"), "http.timeout: 5ms"),
+        (route("shop/db", "retries: {perTryTimeout: 1ms}"), "http.retries.perTryTimeout: 1ms"),
+        (("HTTPRoute", "shop/db", "{rules: [{backendRefs: [{name: db}], timeouts: {request: 5ms}}]}"), "request: 5ms"),
+        (("ServiceResolver", "shop/db", "{requestTimeout: 5ms}"), "requestTimeout: 5ms"),
+    ],
+)
+async def test_calls_that_time_out_name_the_route_and_its_timeout(resource, setting, autojump_clock):
+    unrelated = route("bank/db", "timeout: 9s")
+    found = await events_of(["shop/db"], traffic=failing("timeout"), resources=[resource, unrelated])
+    assert found.keys() == {f"shop {resource[0]}/db RouteTimeout", "shop Service/db Suspect"}
+    assert all(f"{resource[0]} shop/db" in text and setting in text and "9s" not in text for text in found.values())
+    assert len(await events_of(["shop/db"], traffic=failing("status-500"), resources=[resource])) == 1
+
+
+async def test_only_the_caller_sees_the_timeout_of_its_own_route(autojump_clock):
+    traffic = failing("timeout", Source="web_bank")
+    found = await events_of(["shop/db"], traffic=traffic, resources=[route("bank/secret", "timeout: 5ms")])
+    assert "5ms" in found["bank VirtualService/secret RouteTimeout"]
+    assert "raise the timeout of another namespace's VirtualService;" in found["shop Service/db Suspect"]
+
+
+async def test_a_suspect_names_an_injected_fault_and_the_limit_of_a_circuit_breaker(autojump_clock):
+    limit = "DestinationRule", "shop/db", "{host: db, trafficPolicy: {connectionPool: {tcp: {maxConnections: 1}}}}"
+    resources = limit, route("shop/db", "fault: {abort: {httpStatus: 503}}")
+    found = await events_of(["shop/db"], traffic=failing() | {"FailingInstances": []}, resources=resources)
+    assert "VirtualService shop/db (http.fault.abort.httpStatus: 503) injects" in found["shop Service/db Suspect"]
+    found = await events_of(["shop/db"], traffic=failing(Overflowed=9), resources=resources)
+    assert found["shop Service/db Suspect"].endswith("shop/db (trafficPolicy.connectionPool.tcp.maxConnections: 1)")
+
+
+@pytest.mark.parametrize(
+    ("host", "egress", "is_hidden"),
+    [
+        ("db.shop", "./*", True),
+        ("db.shop.svc.cluster.local", "./*", True),
+        ("10.96.0.0", "./*", True),
+        ("db.shop", "shop/db.shop.svc.cluster.local", False),
+        ("db.shop.example.com", "./*", False),
+    ],
+)
+async def test_a_sidecar_gets_an_event_if_it_hides_a_called_service(host, egress, is_hidden, autojump_clock):
+    pods = *DB, namespace("bank"), pod(name="caller", within="bank")
+    resources = [("Sidecar", "bank/default", f"{{egress: [{{hosts: ['{egress}']}}]}}")]
+    hosts = [connections("runner_bank", host, "unlisted", "http")]
+    found = await events_of(["shop/db"], hosts=hosts, pods=pods, resources=resources)
+    assert list(found) == ["bank Sidecar/default ServiceHidden"] * is_hidden
+    assert all("add shop/db.shop.svc.cluster.local to its egress" in message for message in found.values())
+
+
+@pytest.mark.parametrize(("name", "is_wrong"), [("redis", True), (None, True), ("tcp-redis", False)])
+async def test_a_slice_with_another_port_name_is_the_cause_of_failures(name, is_wrong, autojump_clock):
+    slices = [{"endpoints": [{"addresses": ["10.0.0.1"]}], "ports": [{"name": name, "port": 6379}]}]
+    traffic = failing(Protocol="tcp") | {"FailingInstances": []}
+    found = await events_of(["shop/db"], traffic=traffic, ports=[{"name": "tcp-redis", "port": 6379}], slices=slices)
+    assert ("shop Service/db PortNameMismatch" in found) == is_wrong
+    cause = f'EndpointSlice shop/db has the port name "{name or ""}", so the port "tcp-redis" has no endpoint'
+    assert all((cause in message) == is_wrong and "TLS" not in message for message in found.values())
+
+
+async def test_a_service_without_a_ready_endpoint_gets_an_event_only_if_it_is_called(autojump_clock):
+    unready = [{"endpoints": [{"addresses": ["10.0.0.1"], "conditions": {"ready": False}}]}]
+    found = await events_of(["shop/db"], traffic=failing() | {"Suspects": []}, slices=unready)
+    assert "none of its endpoints is ready" in found["shop Service/db NoEndpoints"]
+    hosts = [connections("runner_shop", "db", "unlisted", "http")]
+    found = await events_of(["shop/db", "shop/idle"], hosts=hosts, pods=[pod()], slices=())
+    assert list(found) == ["shop Service/db NoEndpoints"]
