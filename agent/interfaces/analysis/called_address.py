@@ -62,7 +62,9 @@ class CalledName(msgspec.Struct, frozen=True, kw_only=True):
 
     def reports_denials(self, caller: Caller) -> bool:
         """Return whether a sidecar that does not serve this destination recognizes it, and so responds with 403."""
-        return self.instance is not None or (caller.is_host_workload and not (self.is_virtual_ip or self.tag))
+        return self.instance is not None or (
+            (caller.is_host_workload or not caller.instances) and not (self.is_virtual_ip or self.tag)
+        )
 
 
 def unknown_address(address: str) -> InvalidRequest:

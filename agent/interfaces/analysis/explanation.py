@@ -294,7 +294,7 @@ async def explain(
         detected=_detected_protocols(reports) if detects else (),
         ineffective=ineffective,
     )
-    unserved = partial(is_unserved, backend, caller, label, located, intentions, config.entries)
+    unserved = partial(is_unserved, backend, caller, label, located, intentions, config.entries, called=routed.called)
     if called.neighbours or called.guarding or pod or not await unserved(default_allow=default_allow):
         return explanation
     return _denied_by_caller(explanation, is_closed=not ((is_http or asked.is_http) and dialed.reports_denials(caller)))

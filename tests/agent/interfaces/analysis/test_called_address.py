@@ -15,8 +15,8 @@ async def explained(mesh, caller, destination, port=""):
     return await explain(mesh.host.backend, request, (), datacenter="dc1", default_allow=False, gather=no_edges)
 
 
-def allow(name):
-    return {"Kind": "service-intentions", "Name": name, "Sources": [{"Name": "front", "Action": "allow"}]}
+def allow(name, caller="front"):
+    return {"Kind": "service-intentions", "Name": name, "Sources": [{"Name": caller, "Action": "allow"}]}
 
 
 async def test_an_instances_address_is_not_diverted_by_the_default_subset(autojump_clock):
@@ -48,15 +48,16 @@ async def test_an_address_that_no_sidecar_handles_is_rejected_instead_of_denied(
                 await explained(mesh, caller, destination, port)
 
 
-async def test_a_redirected_name_needs_its_own_intention_at_a_transparent_proxy(autojump_clock):
+@pytest.mark.parametrize("caller", ["front", "job"], ids=["a unit", "a caller that is not running"])
+async def test_a_redirected_name_needs_its_own_intention_at_a_transparent_proxy(autojump_clock, caller):
     async with entrances() as mesh:
-        rules = [allow("api"), {"Kind": "service-resolver", "Name": "api-ro", "Redirect": {"Service": "api"}}]
+        rules = [allow("api", caller), {"Kind": "service-resolver", "Name": "api-ro", "Redirect": {"Service": "api"}}]
         await mesh.host.apply(rules)
-        denial = (await explained(mesh, "front", "api-ro")).admission
+        denial = (await explained(mesh, caller, "api-ro")).admission
         assert denial.status == 403
-        assert "mesh intention create -replace front api-ro" in denial.reason
-        await mesh.host.apply([*rules, allow("api-ro")])
-        assert (await explained(mesh, "front", "api-ro")).admission.status == 200
+        assert f"mesh intention create -replace {caller} api-ro" in denial.reason
+        await mesh.host.apply([*rules, allow("api-ro", caller)])
+        assert (await explained(mesh, caller, "api-ro")).admission.status == 200
 
 
 async def test_stray_spaces_are_trimmed(autojump_clock):
