@@ -145,7 +145,7 @@ function matrix(page) {
       { class: "wide", tabindex: "0", role: "region", "aria-label": "Intentions by source and destination" },
       h(
         "table",
-        { class: "matrix", "aria-busy": String(called.length > 0 && !columns) },
+        { class: "matrix", "aria-busy": String(called.length > 0 && !columns && !page.failing.length) },
         h("caption", { class: "unseen" }, "Intentions by source and destination"),
         h("thead", null, h("tr", null, h("td", null, "source ↓ destination →"), called.slice(0, SIDE_MAX).map((one) => h("th", { key: one, scope: "col" }, h("a", { href: page.link(["intentions", one]) }, name(short(one, 40))))))),
         h("tbody", null, callers.slice(0, SIDE_MAX).map((source, row) =>
