@@ -255,10 +255,9 @@ def _cause_of(suspect: Suspect, owners: Owners, rules: CallRules) -> tuple[str, 
     if not suspect.failure and (faults := named(DELAYS if suspect.symptom == "slow" else ABORTS)):
         return f"{faults} injects faults", "remove the fault when the test is over"
     service, slices = rules.cluster.services.get(key), owners.slices.get(key, [])
-    if service and suspect.symptom == "failing" and not suspect.failure:
-        has_instances = owners.pod(suspect.service) is not None
-        if known := port_mismatch(service, slices) or (None if has_instances else missing_endpoints(service, slices)):
-            return known
+    is_unreached = suspect.symptom != "slow" and not suspect.failure
+    if service and is_unreached and (known := port_mismatch(service, slices) or missing_endpoints(service, slices)):
+        return known
     may_be_refused = suspect.symptom == "failing" and suspect.failure in ("", *_LIKE_REFUSALS)
     if may_be_refused and (port_fix := owners.port_fix(suspect.service)):
         fix = f"if its pods do not listen on its targetPort, {port_fix}; otherwise {fix}"

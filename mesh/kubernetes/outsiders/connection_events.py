@@ -27,6 +27,7 @@ from mesh.kubernetes.settings import MODE_LABEL, OPEN_PORTS, SIDECAR_CONTAINER
 from mesh.names import short_name
 from mesh.proxy.handshake_failures import REJECTED_PEERS_MAX
 
+_MALFORMED: Final = "", "send other credentials in another header, or set fromHeaders to a header that has only JWTs"
 # By a proxy's error, the field of `jwtRules` that it depends on, and the fix. The status reports missing keys.
 _JWT_ERRORS: Final = {
     UNKNOWN_ISSUER: ("issuer", "make the issuer equal to the JWTs' claim iss, including any trailing slash"),
@@ -35,10 +36,10 @@ _JWT_ERRORS: Final = {
     "Jwt verification fails": ("jwksUri", "use the keys of the issuer that signs them"),
     "Jwt is expired": ("", "have the callers renew them, and check the clocks"),
     "Jwt not yet valid": ("", "check the clocks of the issuer and the nodes"),
-    "Jwt is not in the form of Header.Payload.Signature with two dots and 3 sections": (
-        "",
-        "send other credentials in another header, or set fromHeaders to a header that has only JWTs",
-    ),
+    "Jwt header [alg] is not supported": ("", "have the issuer sign with RS256, PS256, ES256 or EdDSA"),
+    "Jwt is not in the form of Header.Payload.Signature with two dots and 3 sections": _MALFORMED,
+    "Jwt header is an invalid Base64url encoded": _MALFORMED,
+    "Jwt header is an invalid JSON": _MALFORMED,
 }
 
 

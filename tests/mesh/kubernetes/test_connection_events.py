@@ -93,6 +93,9 @@ def jwt_errors(rule, **claims):
         (TokenRule(), {"now_s": 10**6}, "shop/users: Jwt is expired"),
         (TokenRule(), {"nbf": 2000}, "shop/users: Jwt not yet valid"),
         (TokenRule(), {"raw": b"opaque"}, "shop/users: Jwt is not in the form"),
+        (TokenRule(), {"raw": b"x.y.z"}, "shop/users: Jwt header is an invalid Base64url"),
+        (TokenRule(), {"raw": b"abcd.y.z"}, "shop/users: Jwt header is an invalid JSON"),
+        (TokenRule(), {"raw": b"eyJhbGciOiJub25lIn0.e30.z"}, "shop/users: Jwt header [alg] is not supported"),
     ],
 )
 def test_a_rejected_jwt_is_reported_with_its_request_authentication_and_the_reason(rule, claims, expected):

@@ -289,3 +289,10 @@ async def test_a_service_without_a_ready_endpoint_gets_an_event_only_if_it_is_ca
     hosts = [connections("runner_shop", "db", "unlisted", "http")]
     found = await events_of(["shop/db", "shop/idle"], hosts=hosts, pods=[pod()], slices=())
     assert list(found) == ["shop Service/db NoEndpoints"]
+
+
+async def test_a_suspect_without_endpoints_is_not_blamed_on_its_application(autojump_clock):
+    suspects = [{"Service": "db_shop", "Kind": "down", "Text": "it has no healthy instance"}]
+    traffic = failing() | {"Suspects": suspects, "FailingInstances": []}
+    found = await events_of(["shop/db"], traffic=traffic, pods=DB, slices=())
+    assert "it has no selector and no endpoint" in found["shop Service/db Suspect"]
