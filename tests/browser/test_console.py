@@ -169,7 +169,7 @@ def test_a_value_with_crlf_line_endings_is_edited_as_text_and_keeps_them(browser
 
 
 def test_a_resources_errors_and_effect_are_shown_before_it_is_saved(browser, agent, others):
-    with browser.visit(agent.url) as visit:
+    with browser.visit(agent.url, may_fail="status of 400") as visit:
         visit.open("config/resource/VirtualService%2Fdefault%2Forders")
         text = visit.page.locator("textarea")
         text.fill(ORDERS.replace("timeout: 3s", "timeout: soon"))

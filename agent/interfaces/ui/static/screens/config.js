@@ -149,9 +149,7 @@ async function save(page, { text, base }) {
  */
 async function validate(page, text) {
   const { kind, name: wanted } = page.params;
-  // With warn-only, a rejected resource is reported in the response instead of failing the request.
-  const { data } = await page.ask("PUT", "/v1/resources", { query: { "dry-run": true, "warn-only": true }, body: text });
-  if (data.LeftOut.length) throw new Failure(400, data.LeftOut.join("\n"));
+  const { data } = await page.ask("PUT", "/v1/resources", { query: { "dry-run": true }, body: text });
   if (data.Skipped.length && !data.Resources.length) throw new Failure(400, data.Skipped.join("\n"));
   if (!data.Resources.length) throw new Failure(400, `The text is empty.${page.answers.entry ? " To remove this object, use Delete." : ""}`);
   const written = data.Resources.map((/** @type {any} */ { Kind, Namespace, Name }) => [Kind, Namespace, Name].filter(Boolean).join("/")).join(", ");
