@@ -4,7 +4,7 @@ from typing import Annotated, TypedDict
 
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.common.http.messages import ApiRequest, ApiResponse, json_response
-from agent.common.http.permission import by_servers
+from agent.common.http.permission import Precheck, by_servers
 from agent.common.http.request import NOT_FOUND
 from agent.common.parsing.strict_json import Fields
 from agent.common.rpc.calls import RecoveryKeyCall
@@ -63,6 +63,7 @@ class RecoveryKeyApi(Endpoints):
         "PUT /v1/operator/backups/key/adopt",
         "Use the recovery key of a lost cluster, on a server of a cluster that has none",
         by_servers("acl", "write"),
+        precheck=Precheck.unnamed("acl"),
         body=("Key",),
         answer=RecoveryKeyResponse,
     )
