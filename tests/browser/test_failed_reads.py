@@ -23,7 +23,7 @@ ADDRESSES = {
     "explain": ["explain", "explain?source=web&destination=api"],
     "checks": ["checks", "checks?state=any"],
 }
-CLAIM = re.compile(r"(?i)\b(are|is) healthy\b|● |\ball checks pass\b")
+CLAIM = re.compile(r"(?im)\b(are|is) healthy\b|● |\ball checks pass\b|^live$")
 # Opens a screen as a link does. Unless `keeps` is true, the results of earlier visits are forgotten.
 _GO = """({ forget }, [path, keeps]) => {
     if (!keeps) forget();
@@ -63,7 +63,6 @@ class Network:
             assert time.monotonic() < deadline, self._pending
             self._visit.page.evaluate("new Promise((done) => requestAnimationFrame(() => setTimeout(done)))")
             calm = 0 if self._pending else calm + 1
-        self._visit.settle()
 
     @contextmanager
     def failing(self, path: str):
@@ -88,13 +87,14 @@ def test_each_screen_shows_each_failed_request_and_claims_no_health(browser, age
                 network.open("signin")
                 network.paths.clear()
                 network.open(address)
+                visit.settle()
                 assert main.locator(".failures").count() == 0, main.inner_text()
                 for path in sorted(network.paths):
                     with network.failing(path):
                         for keeps in (True, False):  # with an earlier result, and without
                             network.open(address, keeps=keeps)
                             text, tried = main.inner_text(), tried + 1
-                            if ERROR not in text or CLAIM.search(text) or re.search(r"(?m)^live$", text):
+                            if ERROR not in text or CLAIM.search(text) or main.locator("[aria-busy=true]").count():
                                 wrong.append((address, path, keeps, text[:400]))
                     network.open(address)
     agent.request("DELETE", "/v1/kv/read-by-the-test")

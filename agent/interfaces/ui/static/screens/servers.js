@@ -21,7 +21,7 @@ export const screen = {
   title: () => "Servers",
   reads: ({ answers: { states } }) => ({
     states: nodesRead(),
-    members: minor(every(10, "/v1/agent/members")),
+    members: minor(every(5, "/v1/agent/members")),
     ...(states?.Quorum.HasLeader && {
       raft: minor(every(5, "/v1/operator/autopilot/state")),
       tls: minor(every(10, "/v1/operator/tls")),
