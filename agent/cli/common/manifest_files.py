@@ -1,6 +1,8 @@
 """The files that `-f` names. A file that cannot be read raises ConfigError."""
 
-from collections.abc import Iterable, Sequence
+import os
+import re
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
 
 from agent.cli.common.value_file import print_note
@@ -8,6 +10,8 @@ from agent.common.parsing.user_files import MANIFEST_BYTES_MAX, display_name, fi
 from mesh.errors import ConfigError, format_list
 
 _ENDINGS = (".yaml", ".yml", ".json")
+_SUBMODULES = ".gitmodules"
+_SUBMODULE_PATH = re.compile(rb'^\s*path\s*=\s*"?(.+?)"?\s*$', re.MULTILINE)
 _NAMED_MAX = 20  # a folder may be a whole repository
 
 
@@ -37,6 +41,7 @@ def _files_in(folder: Path, endings: Sequence[str], *, is_complete: bool) -> lis
     unreadable: list[str] = []
     hidden: list[Path] = []
     found = list(files_below(folder, unreadable.append, hidden))
+    unreadable += (f"{path} is a Git submodule that is not checked out" for path in _empty_submodules(folder, hidden))
     if is_complete and unreadable:
         raise ConfigError("\n".join(f"{problem}; with -prune, fix or remove it" for problem in unreadable))
     for problem in unreadable:
@@ -50,3 +55,14 @@ def _files_in(folder: Path, endings: Sequence[str], *, is_complete: bool) -> lis
     if paths := [path for path in found if path.suffix.lower() in endings]:
         return paths
     raise ConfigError(f"directory {folder} contains no manifests ({', '.join(endings)})")
+
+
+def _empty_submodules(folder: Path, hidden: Iterable[Path]) -> Iterator[Path]:
+    """Yield the submodules below a folder that have no files, as after a plain `git clone`."""
+    folder = folder.resolve()
+    lists = [parent / _SUBMODULES for parent in folder.parents] + [one for one in hidden if one.name == _SUBMODULES]
+    for listing in filter(os.path.isfile, lists):
+        for name in _SUBMODULE_PATH.findall(file_bytes(listing, MANIFEST_BYTES_MAX)):
+            path = listing.parent.resolve() / os.fsdecode(name)
+            if path.is_relative_to(folder) and os.path.isdir(path) and not any(path.glob("*")):
+                yield path

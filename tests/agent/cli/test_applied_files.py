@@ -93,6 +93,18 @@ def test_all_else_that_is_left_out_of_a_folder_is_named(tmp_path, capsys):
     assert [name for name in ("loop", "broken.yaml", "deny.ymal", ".old.yaml") if name not in notes] == []
 
 
+@pytest.mark.parametrize("below", ["", "mesh"])
+def test_a_submodule_that_is_not_checked_out_stops_a_prune(tmp_path, below):
+    folder = tmp_path / below
+    (folder / "team a").mkdir(parents=True)
+    (tmp_path / ".gitmodules").write_text(
+        f'[submodule "a"]\r\n\tpath = {(folder / "team a").relative_to(tmp_path)}\r\n'
+    )
+    with pytest.raises(ConfigError, match="team a is a Git submodule that is not checked out"):
+        applied(folder, {"api.hcl": ENTRY}, is_complete=True)
+    assert len(applied(folder, {"team a/deny.yaml": POLICY}, is_complete=True).manifests) == 2
+
+
 def test_each_document_has_its_own_kind_and_keeps_its_lines(tmp_path):
     service = "service:\n  name: web\n  connect:\n    sidecar_service: {}\n"
     found = applied(tmp_path, {"a.yaml": f"{EXPECTATIONS}# apiVersion\n---\n{service}---\n{POLICY}  x: 1\n---\n"})
