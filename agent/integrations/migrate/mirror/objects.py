@@ -93,6 +93,7 @@ class ObjectStream:
         self._read_at = -math.inf
         self._notes: list[str] = []
         self._rejections: Counter[tuple[Kind, str]] = Counter()
+        self._unsafe_methods: set[str] = set()  # in the previous pass
 
     def step(self) -> Pass:
         known, self._indexes = self._indexes, {}  # until this pass has succeeded, the next one does not wait
@@ -164,17 +165,27 @@ class ObjectStream:
                 usable = [one for one in rules if one.body.get("AuthMethod") not in unusable]
                 guards |= {(kind, one.name) for one in usable if may_restrict_logins(one)}
                 unsafe = unsafe_methods(usable, [one for one in rejected if one.kind in BOUND_KINDS])
+                # A role can arrive a pass ahead of its policy, which must not interrupt logins.
+                results += [(kind, one) for one in self._withdraw_rules(rules, self._unsafe_methods & unsafe.keys())]
                 due = self._without_first_rules(items, rules, unsafe)
             written = self._copies(kind).write(due)
             names = {one.name for one in written if one.outcome == "rejected"}
             rejected += [item for item in due if item.name in names]
             results += [(kind, one) for one in written]
+        self._unsafe_methods = set(unsafe)
         self._rejections = Counter({(one.kind, one.name): self._rejections[one.kind, one.name] + 1 for one in rejected})
         results = [
             (kind, one if (kind, one.name) in guards else self._note_lasting_rejection(kind, one))
             for kind, one in results
         ]
         return results + [("auth-method", Result(name, "rejected", reason)) for name, reason in unsafe.items()]
+
+    def _withdraw_rules(self, rules: Iterable[Item], methods: set[str]) -> list[Result]:
+        """Delete the copied binding rules of these auth methods. A login without a rejected role could gain access."""
+        copies = self._copies("binding-rule")
+        names = [one.name for one in rules if one.body.get("AuthMethod") in methods]
+        copied = [name for name in names if copies.version(name) is not None]
+        return copies.delete(copied, set(map(digest, copied))) if copied else []
 
     def _without_first_rules(self, due: list[Item], rules: Iterable[Item], unsafe: Iterable[str]) -> list[Item]:
         """Hold back the binding rules of the `unsafe` auth methods that have none in Mesh yet, so that logins fail.

@@ -147,7 +147,7 @@ def test_a_login_that_may_need_a_rejected_role_keeps_the_mirror_stream_failing(w
     assert lasting_result(world).errors == [
         "auth-method sso: a login with the auth method sso can need the rejected role team-a"
     ]
-    assert rules_of(world) == ({RULE, OTHER_RULE} if is_in_use else set())
+    assert rules_of(world) == set()
     put_policy(world)
     world.copy("acl")
     assert rules_of(world) == {RULE, OTHER_RULE}
