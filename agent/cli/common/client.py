@@ -10,7 +10,7 @@ from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from functools import partial
 from pathlib import Path
-from typing import NoReturn
+from typing import NoReturn, cast
 from weakref import WeakKeyDictionary
 
 import click
@@ -473,8 +473,8 @@ def http_client(address: str, answer_timeout_s: float, *, prefix: str = "") -> h
     is_secure = scheme == "https" or (not prefix and _is_on("HTTP_SSL", otherwise=False))
     base_url = f"{'https' if is_secure else 'http'}://"
     base_url += "localhost" if scheme == "unix" else f"127.0.0.1{rest}" if rest.startswith(":") else rest
-    # Loading the system's CA certificates takes longer than most commands, so do it only for HTTPS.
-    verify = _tls_context(prefix) if is_secure else False
+    # Plain HTTP gets no TLS context. For False, httpx would create one, which initializes OpenSSL.
+    verify = _tls_context(prefix) if is_secure else cast(bool, None)
     name, _, password = ("" if prefix else read_variable("HTTP_AUTH")).partition(":")
     given = acl_token(prefix)
     token = given or ("" if prefix else _stored_token(address))
@@ -497,7 +497,8 @@ def http_client(address: str, answer_timeout_s: float, *, prefix: str = "") -> h
         )
         click.get_current_context().call_on_close(http.close)
         http.build_request("GET", "/")
-        if server_name == API_SERVER_NAME:  # the gateway relays to loopback, where the agent rejects public names
+        # The gateway relays to loopback, where the agent rejects public names.
+        if server_name and server_name == API_SERVER_NAME:
             http.headers["Host"] = server_name
         if isinstance(verify, ssl.SSLContext):
             _CONTEXTS[http] = verify
