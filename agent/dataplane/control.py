@@ -30,6 +30,9 @@ last configuration when its agent disconnects.
 | `ListConnections(...)` | `ConnectionsReply(page)`: open connections, with the inputs of authorization |
 | `CloseConnections(closures)` | `Ack(version)`: it has ended those of the last page, or will after their delay |
 
+If the worker fails to execute a `Query`, or its reply exceeds the frame limit, it sends a `Nack` with `has_failed`. The
+connection stays open.
+
 Some messages are not replies. After the first `Usage` on a connection, the worker sends `Demand()` whenever it needs a
 service that is not loaded. After a `Ping` with `answers`, it sends the requests of its filters as `Ask(number, data)`.
 It sends a `Load` for each `Ping` with `reports_load`, and from then on also every second while it is not quiet.
@@ -242,6 +245,7 @@ class Nack(msgspec.Struct, frozen=True, tag=True):
 
     version: int
     error: str
+    has_failed: bool = False  # it is the reply to a `Query` that has failed
 
 
 class Pong(msgspec.Struct, frozen=True, tag=True):  # positional: the end-to-end tests build it so
@@ -361,6 +365,7 @@ class Answer(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     data: bytes
 
 
+Query = Stats | Observed | ListPairs | ReportHold | Count | Describe | Tap | Usage | FindOutdated
 Request = (
     Configure
     | Reconfigure

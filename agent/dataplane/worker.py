@@ -19,6 +19,7 @@ import secrets
 import signal
 import socket
 import sys
+import traceback
 from collections.abc import Sequence, Set
 from functools import partial
 from pathlib import Path
@@ -36,8 +37,11 @@ from agent.dataplane.control import (
     FrameReader,
     Handover,
     ListConnections,
+    Nack,
     Ping,
+    Query,
     Reply,
+    Request,
     SilentPeers,
     Stats,
     Usage,
@@ -74,13 +78,13 @@ from agent.system.net.steering import spread
 from agent.system.sandbox.client import start_helper
 from agent.system.ticks import tick_after
 from agent.system.worker_code import worker_code
-from mesh.errors import ConfigError, MeshError, Unreachable
+from mesh.errors import ConfigError, LimitExceeded, MeshError, Unreachable
 from mesh.proxy.scaling import QUIET_STRAIN
 
 _LOG = logging.getLogger("mesh.dataplane")
 
 AGENT_GRACE_S = 2.0  # --exit-with-agent: a new agent may take over within this time
-REPLY_TIMEOUT_S = 10.0  # an agent that does not read its replies is gone
+REPLY_TIMEOUT_S = 300.0  # a reply that exceeds the socket's buffer waits for an agent that is busy
 UPKEEP_INTERVAL_S = 1.0
 MEMORY_INTERVAL_S = 10.0
 
@@ -265,18 +269,18 @@ class Worker:
 
     async def _notify(self, frames: DescriptorStream, message: Reply) -> None:
         try:
-            await self._send(frames, message)
+            await self._send(frames, frame(message))
         except trio.BrokenResourceError, trio.ClosedResourceError, trio.TooSlowError:
             await frames.aclose()  # part of the message may have been sent
 
-    async def _send(self, frames: DescriptorStream, reply: Reply, sockets: Sequence[socket.socket] = ()) -> None:
+    async def _send(self, frames: DescriptorStream, data: bytes, sockets: Sequence[socket.socket] = ()) -> None:
         with trio.fail_after(REPLY_TIMEOUT_S):
             try:
                 self._sending.acquire_nowait()  # yielding here would let an idle worker exit before it confirms a drain
             except trio.WouldBlock:
                 await self._sending.acquire()
             try:
-                await frames.send(frame(reply), sockets)
+                await frames.send(data, sockets)
             finally:
                 self._sending.release()
 
@@ -353,39 +357,16 @@ class Worker:
                 self._take_over(scope)
                 if isinstance(request, Ping) and request.reports_silent_peers:
                     self._silence_subscriber = frames
-                sockets: tuple[socket.socket, ...] = ()
                 is_final = self._shutdown.is_over
-                match request:
-                    case Adopt(keys=keys):
-                        reply = self._responder.adopt(keys, frames.take(len(keys)))
-                    case Handover(offset=offset):
-                        reply, sockets = self._responder.hand_over(offset)
-                    case Stats():
-                        reply = await self._responder.statistics()
-                    case Usage():
-                        self._subscriber = frames
-                        reply = UsageReply(self._tables.idle_times())
-                    case ListConnections():
-                        self._reviewer = frames
-                        reply = self._responder.respond(request)
-                    case Answer():
-                        self._requests.receive(request)
-                        reply = Ack(self._tables.config.version)
-                    case Ping(answers=True):
-                        self._requests.connect(partial(self._notify, frames))
-                        reply = self._responder.respond(request)
-                    case Ping(reports_load=True):
-                        self._load_subscriber = frames
-                        load = self._meter.load  # sent before the reply, after which the agent may remove this worker
-                        await self._send(frames, replace(load, unused_s=0.0) if self._tables.open_connections else load)
-                        reply = self._responder.respond(request)
-                    case Ping(reconnects=True):
-                        request_reconnects(self._reactor)
-                        reply = Ack(self._tables.config.version)
-                    case _:
-                        reply = self._responder.respond(request)
+                try:
+                    reply, sockets = await self._execute(request, frames)
+                    encoded = frame(reply)
+                except Exception as error:
+                    if not isinstance(request, Query):
+                        raise
+                    encoded, sockets = frame(self._failure(request, error)), ()
                 self._follow_agent()
-                await self._send(frames, reply, sockets)
+                await self._send(frames, encoded, sockets)
                 if is_final:
                     self._shutdown.was_read(request)
         finally:
@@ -395,6 +376,41 @@ class Worker:
             if self._load_subscriber is frames and not self._shutdown.draining:
                 for _, sock in self._tables.listening():
                     spread(sock)  # the agent may have died while the group was shrinking
+
+    async def _execute(self, request: Request, frames: DescriptorStream) -> tuple[Reply, tuple[socket.socket, ...]]:
+        """Return the reply to a request, and the sockets to pass with it."""
+        match request:
+            case Adopt(keys=keys):
+                return self._responder.adopt(keys, frames.take(len(keys))), ()
+            case Handover(offset=offset):
+                return self._responder.hand_over(offset)
+            case Stats():
+                return await self._responder.statistics(), ()
+            case Usage():
+                self._subscriber = frames
+                return UsageReply(self._tables.idle_times()), ()
+            case Answer():
+                self._requests.receive(request)
+                return Ack(self._tables.config.version), ()
+            case ListConnections():
+                self._reviewer = frames
+            case Ping(answers=True):
+                self._requests.connect(partial(self._notify, frames))
+            case Ping(reports_load=True):
+                self._load_subscriber = frames
+                load = self._meter.load  # sent before the reply, after which the agent may remove this worker
+                await self._send(frames, frame(replace(load, unused_s=0.0) if self._tables.open_connections else load))
+            case Ping(reconnects=True):
+                request_reconnects(self._reactor)
+                return Ack(self._tables.config.version), ()
+        return self._responder.respond(request), ()
+
+    def _failure(self, query: Query, error: Exception) -> Nack:
+        """Log a failed query, and return its reply. Not even a bug in a query may end the worker's connections."""
+        name = type(query).__name__
+        reason = str(error) if isinstance(error, LimitExceeded) else "".join(traceback.format_exception(error))
+        self._reactor.repeats.warning(f"query {name}", "this proxy worker cannot reply to %s: %s", name, reason)
+        return Nack(self._tables.config.version, repr(error), has_failed=True)
 
 
 async def _run(

@@ -23,6 +23,7 @@ from agent.dataplane.control import (
     FrameReader,
     HandoverReply,
     ListConnections,
+    Nack,
     Ping,
     Reconfigure,
     Reply,
@@ -68,6 +69,7 @@ class ControlClient:
         self.on_load: Callable[[Load], None] = lambda _: None
         self.on_admitted: Callable[[], None] = lambda: None
         self.on_silent_peers: Callable[[SilentPeers], None] = lambda _: None
+        self.is_at_risk = False  # a request is pending that a worker of PREVIOUS may answer by disconnecting
         self.over = trio.Event()  # set when the connection closes; further calls raise Unreachable
 
     @property
@@ -149,9 +151,9 @@ class ControlClient:
     async def call(self, request: Request, *, timeout_s: float, sockets: Sequence[socket.socket] = ()) -> Reply:
         """Send a request to the worker process, passing it copies of `sockets`, and return its reply.
 
-        Raises Unreachable if the connection closes or the call times out. The worker may still act on a call that
-        timed out. Time that it spends waiting for a CPU does not count towards the timeout. A query raises
-        LimitExceeded if 64 calls are already pending.
+        Raises Unreachable if the connection closes, the call times out, or the worker reports a failed query. The
+        worker may still act on a call that timed out. Time that it spends waiting for a CPU does not count towards the
+        timeout. A query raises LimitExceeded if 64 calls are already pending.
         """
         return (await self._call(request, timeout_s, sockets))[0]
 
@@ -179,6 +181,8 @@ class ControlClient:
                     with sending:
                         await self._send(data, call, sockets)
                 await call.done.wait()  # if cancelled here, the reply is dropped when it arrives
+            if isinstance(call.reply, Nack) and call.reply.has_failed:
+                raise Unreachable(f"the worker cannot reply to {type(request).__name__}: {call.reply.error}")
             if call.reply is not None:
                 return call.reply, call.sockets
             if call.done.is_set():

@@ -89,15 +89,17 @@ class _Reviewer:
     async def review(self) -> None:
         """Review the worker if that is needed. If the review fails, kill it, so that no denied connection stays."""
         async with self._lock:
-            worker, config = self._worker, self._config()
-            if config is None or worker.client.over.is_set():
+            worker, client, config = self._worker, self._worker.client, self._config()
+            if config is None or client.over.is_set():
                 return
             try:
                 if self._is_due or self._core.is_affected_by(config):
                     await self._read_pages(config)
                     self._interrupted.discard(worker)
             except Unreachable as error:
-                if worker.client.over.is_set() and worker not in self._interrupted:
+                if client.over.is_set() and client.is_at_risk:
+                    return  # a query has ended the connection, which `Worker.statistics` allows only a few times
+                if client.over.is_set() and worker not in self._interrupted:
                     self._interrupted.add(worker)  # it has exited, or is reviewed again after a reconnect
                 elif not worker.is_released:
                     worker.kill(f"it was replaced, and the current rules cannot be enforced on it: {error}")

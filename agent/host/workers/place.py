@@ -25,6 +25,7 @@ from agent.dataplane.control import (
     Ping,
     Pong,
     Reconfigure,
+    Reply,
     Retain,
     Stats,
     StatsReply,
@@ -47,6 +48,8 @@ CALL_TIMEOUT_S = 5.0  # for calls whose failure does not affect the worker
 HUNG_S = 20.0  # a worker that is silent for this long is replaced, unless it is starved (`mesh.progress`)
 SIDECARS_AT_ONCE = 128
 CONFIGURE_TIMEOUT_S = HUNG_S
+# Requests for the metrics of a worker of PREVIOUS. Once retained, it drops its unused proxies even in one that fails.
+TEXT_FAILURES_MAX = 3
 
 
 @dataclass(eq=False)
@@ -73,6 +76,7 @@ class Worker:
     drains_until_s: float | None = None  # Unix time, if it is known
     upgraded_to: Build | None = None  # this agent's build, if the worker was found running another one
     counting: trio.Lock = field(default_factory=trio.Lock)  # keeps the replies to `Count` in order
+    text_failures: int = 0  # in a row
     retired_statistics: str = ""  # the part of its metrics that is in the totals of exited workers
 
     @property
@@ -147,18 +151,22 @@ class Worker:
         )
 
     async def drain(self, request: Drain) -> None:
-        """Call `stop_accepting`, and disconnect."""
-        await self.stop_accepting(request)
+        """Call `request_drain`, and disconnect."""
+        await self.request_drain(request)
         self.client.close()
 
     async def stop_accepting(self, request: Drain | Retain) -> None:
+        """Call `request_drain` after a last reading of the metrics, because an idle worker exits immediately."""
+        if not self.failure:
+            with contextlib.suppress(LimitExceeded, Unreachable):
+                await self.statistics()
+        await self.request_drain(request)
+
+    async def request_drain(self, request: Drain | Retain) -> None:
         """Start draining the worker, and wait until it has closed its listeners or stopped responding.
 
         A failed worker that still does not respond is killed.
         """
-        if not self.failure:
-            with contextlib.suppress(LimitExceeded, Unreachable):
-                await self.statistics()
         self.is_draining, self.unconfirmed = True, request
         if isinstance(request, Drain):
             self.drain_reason = request.reason
@@ -201,11 +209,27 @@ class Worker:
     async def statistics(self) -> str:
         """Return the worker's metrics as Prometheus text. Raises Unreachable."""
         with trio.CancelScope(shield=True):  # the worker reports each increase only once
-            reply = await self.client.call(Stats(), timeout_s=CALL_TIMEOUT_S)
+            is_previous = self.pong is not None and self.pong.protocol < PROTOCOL
+            reply = await (self._request_text() if is_previous else self.client.call(Stats(), timeout_s=CALL_TIMEOUT_S))
         if isinstance(reply, StatsReply):
             self.last_statistics, self.examples = reply.prometheus, reply.examples
             self.istio += reply.istio
         return self.last_statistics
+
+    async def _request_text(self) -> Reply:
+        """Request the metrics of a worker of PREVIOUS, which disconnects if they exceed the frame limit."""
+        client = self.client
+        if self.text_failures >= TEXT_FAILURES_MAX or client.over.is_set():
+            raise Unreachable(f"the metrics of worker {self.pid} cannot be read")
+        client.is_at_risk = True
+        try:
+            reply = await client.call(Stats(), timeout_s=CALL_TIMEOUT_S)
+        except Unreachable:
+            self.text_failures += 1
+            client.close()  # the next connection ends the request, behind which pings would wait
+            raise
+        self.text_failures, client.is_at_risk = 0, False
+        return reply
 
 
 @dataclass(eq=False)

@@ -106,7 +106,7 @@ class ReplacedWorkers:
         worker.client = client  # from here on, other tasks send requests too
         await nursery.start(self._follow, worker)
         if worker.unconfirmed is not None:
-            await worker.stop_accepting(worker.unconfirmed)
+            await worker.request_drain(worker.unconfirmed)
         return True
 
     async def _watch(self, worker: Worker) -> None:
