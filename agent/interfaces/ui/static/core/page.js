@@ -87,12 +87,13 @@ export class Page {
 
   /** The reads of this datacenter that get no response or a server's error. A denial and a missing object are responses. */
   get failing() {
-    return [...this.readings.values()].filter(({ read, failure }) => !read.isRemote && failure && (!failure.status || failure.status === 429 || failure.status >= 500));
+    return [...this.readings.values()].filter(({ read, failure }) => (read.query?.dc ?? this.datacenter) === this.datacenter && failure && (!failure.status || failure.status === 429 || failure.status >= 500));
   }
 
-  /** Render the failing reads that the screen is shown without, or with an earlier result of. */
+  /** Render the failures, except the one that replaces the screen. */
   failureNotice() {
-    const failing = this.failing.filter(({ read, data }) => read.isMinor || data !== undefined);
+    const shown = [...this.readings.values()].find(({ read, data, failure }) => !read.isMinor && data === undefined && failure);
+    const failing = this.failing.filter(({ failure }) => failure?.message !== shown?.failure?.message);
     const reasons = new Map(failing.map(({ failure, read }) => [failure?.message ?? "", read.path]));
     return failing.length > 0 && h(
       "div",
