@@ -4,6 +4,7 @@ import json
 import signal
 from contextlib import nullcontext
 from functools import partial
+from itertools import batched
 from urllib.parse import quote
 
 import dns.message
@@ -486,6 +487,26 @@ async def test_repeated_dns_queries_cost_no_call_to_a_server(autojump_clock, wor
     assert await promptly(client.resolve("primary.db.service")) == 1
     await trio.sleep(30)
     assert await client.resolve("primary.db.service") is None
+
+
+async def test_more_than_a_thousand_names_cost_no_call_to_a_server_and_outlive_it(autojump_clock, world, monkeypatch):
+    client, names = await world.start(), [f"s{number}" for number in range(1100)]
+    for batch in batched(names, 100, strict=True):
+        services = [{"Verb": "set", "Node": "external", "Service": {"Service": name, "ID": name}} for name in batch]
+        await world.server.put("/v1/txn", [{"Service": service} for service in services])
+
+    async def resolve_all():
+        return {await client.resolve(f"{name}.service") for name in names}
+
+    for _ in range(2):  # the second lookup subscribes
+        await resolve_all()
+    await trio.sleep(1)
+    reads, read = [], RemoteBackend.read
+    monkeypatch.setattr(RemoteBackend, "read", lambda *args: reads.append(args[1]) or read(*args))
+    assert await resolve_all() == {1}
+    assert reads == []
+    await world.lose_server()
+    assert await resolve_all() == {1}
 
 
 async def test_a_cached_lookup_by_tag_ends_after_a_minute_also_if_there_was_no_room(autojump_clock, world, monkeypatch):

@@ -4,6 +4,7 @@
 """
 
 import math
+from collections import OrderedDict
 from collections.abc import Awaitable, Callable
 from typing import cast
 
@@ -19,9 +20,13 @@ from agent.system.backoff import with_jitter
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.selectors import selects_by_hidden_nodes
+from mesh.discovery.results import UNUSED_S
 from mesh.model.query import GetAclMode, IndexedResult, ReadOptions, ReadQuery
 
-ENTRIES_MAX = 256  # each holds a blocking query open; the least recently used is evicted. Pins do not count.
+# Each entry holds a subscription, so the least recently used ones are evicted. Pins do not count.
+ENTRIES_MAX = 4096
+LASTING_ENTRIES_MAX = 256  # further ones are evicted after `UNUSED_S` without a read
+_SWEEP_S = 600.0
 
 Key = tuple[str, type[object], bytes]  # (datacenter, query type, encoded query)
 
@@ -84,7 +89,8 @@ class ReadCache:
         self._guard = guard
         self._backend = backend
         self._rng = runtime.random_source("read-cache")
-        self._entries: dict[Key, _Entry] = {}  # in least recently used order
+        self._entries: dict[Key, _Entry] = {}
+        self._unpinned: OrderedDict[Key, float] = OrderedDict()  # the time of the last read, oldest first
         self._nursery: trio.Nursery | None = None
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -92,7 +98,9 @@ class ReadCache:
         async with trio.open_nursery() as nursery:
             self._nursery = nursery
             task_status.started()
-            await trio.sleep_forever()
+            while True:
+                await trio.sleep(_SWEEP_S)
+                self._trim(LASTING_ENTRIES_MAX, read_before=trio.current_time() - UNUSED_S)
 
     async def read[QueryResultT](
         self, query: ReadQuery[QueryResultT], options: ReadOptions, *, datacenter: str, token: str | None = ""
@@ -135,6 +143,7 @@ class ReadCache:
         key = (datacenter, type(query), msgspec.msgpack.encode(query))
         entry = self._entries.get(key) or self._add(key, query)
         entry.pin = deliver, contact
+        self._unpinned.pop(key, None)
         if entry.answer is not None:
             deliver(entry.answer)
             contact(reached=entry.lost_at == math.inf)
@@ -143,7 +152,8 @@ class ReadCache:
             entry.pin = None
             if not entry.has_readers:
                 self._entries.pop(key).scope.cancel()
-            self._trim(ENTRIES_MAX)
+            else:
+                self._note_read(key, entry)
 
         return unpin
 
@@ -180,11 +190,9 @@ class ReadCache:
             use = entry.use
         else:
             use, first = CacheUse(is_hit=False), await backend.read(query, replace(options, min_index=0))
-            if key not in self._entries:  # a concurrent cache miss may have added it
-                self._trim(ENTRIES_MAX - 1)
-            entry = self._entries.get(key) or self._add(key, query)
+            entry = self._entries.get(key) or self._add(key, query)  # a concurrent cache miss may have added it
             entry.answer = entry.answer or cast(IndexedResult[object], first)
-        self._entries[key], entry.has_readers = self._entries.pop(key), True
+        self._note_read(key, entry)
         await self._wait(entry, options)
         return cast(IndexedResult[QueryResultT], entry.answer), use
 
@@ -194,9 +202,16 @@ class ReadCache:
             while entry.answer is None or entry.answer.meta.index <= options.min_index:
                 await entry.changed.wait()
 
-    def _trim(self, count_max: int) -> None:
-        unpinned = [key for key, entry in self._entries.items() if entry.pin is None]
-        for key in unpinned[: max(0, len(unpinned) - count_max)]:
+    def _note_read(self, key: Key, entry: _Entry) -> None:
+        entry.has_readers = True
+        if entry.pin is None:
+            self._unpinned[key] = trio.current_time()
+            self._unpinned.move_to_end(key)
+            self._trim(ENTRIES_MAX)
+
+    def _trim(self, count_max: int, *, read_before: float = math.inf) -> None:
+        while len(self._unpinned) > count_max and next(iter(self._unpinned.values())) < read_before:
+            key, _ = self._unpinned.popitem(last=False)
             self._entries.pop(key).scope.cancel()
 
     def _add(self, key: Key, query: ReadQuery[object]) -> _Entry:

@@ -25,9 +25,10 @@ from mesh.subscriptions.subscriber import View
 from mesh.subscriptions.topics import is_subscribable
 from mesh.wire import encode
 
-CALLER_TOPICS_MAX = 1024  # for the API and DNS; further queries are RPC calls
-CACHE_TOPICS_MAX = 4096  # the agent's other standing reads; a server still has room for those of 2,000 sidecars
+CALLER_TOPICS_MAX = 4096  # for the API and DNS; further queries are RPC calls
+CACHE_TOPICS_MAX = 4096  # the agent's other standing reads; both leave a server room for 2,000 sidecars
 SIDECAR_TOPICS_MAX = 15_000
+USUAL_TOPIC_BYTES = 512  # a longer topic counts several times, because one request resubscribes to all of them
 STANDING_S = 600.0  # a standing read returns an unchanged result this rarely, because heartbeats verify the stream
 UNUSED_S = 60.0  # a topic without reads is unsubscribed after one to two times this
 REJECTED_S = 300.0  # how long a rejected topic is read by RPC before it is tried again
@@ -53,6 +54,10 @@ class _Slot:
     def wake(self) -> None:
         self.changed.set()
         self.changed = trio.Event()
+
+
+def _weight(encoded_topic: bytes) -> int:
+    return 1 + len(encoded_topic) // USUAL_TOPIC_BYTES
 
 
 def allows_stale(options: ReadOptions) -> bool:
@@ -97,7 +102,7 @@ class Views:
                     unused_s = trio.current_time() - slot.used_at
                     if not slot.readers and unused_s >= (REJECTED_S if slot.view.rejection else UNUSED_S):
                         del self._slots[key]
-                        self._room[slot.first_reader] += 1
+                        self._room[slot.first_reader] += _weight(key)
                         self._subscriber.remove(slot.view)
                         self._client.wake()
 
@@ -138,10 +143,10 @@ class Views:
         key = encode(topic)
         slot = self._slots.get(key)
         if slot is None:
-            if self._room[reader] <= 0 or len(key) > TOPIC_BYTES_MAX:
+            if self._room[reader] < _weight(key) or len(key) > TOPIC_BYTES_MAX:
                 return None
             slot = self._slots[key] = _Slot(View(topic, key), reader)
-            self._room[reader] -= 1
+            self._room[reader] -= _weight(key)
             self._subscriber.add(slot.view)
             self._client.wake()
         return None if slot.view.rejection else slot

@@ -9,6 +9,7 @@ from agent.common.http.messages import ApiRequest, ApiResponse
 from agent.common.http.params import Params
 from agent.interfaces.api.discovery.health import HealthApi
 from agent.system.runtime import Runtime
+from mesh.discovery.results import UNUSED_S
 from mesh.errors import NoLeader
 from mesh.model.catalog import Node, Service
 from mesh.model.command import Register
@@ -87,3 +88,31 @@ async def test_the_least_recently_used_result_is_evicted(backend, cache):
         await cache.read(ListServiceHealth(f"s{number}"), ReadOptions(), datacenter="dc1")
     assert (await cache.read(ListServiceHealth("s1"), ReadOptions(), datacenter="dc1"))[1].is_hit
     assert not (await cache.read(ListServiceHealth("s0"), ReadOptions(), datacenter="dc1"))[1].is_hit
+
+
+async def is_hit(cache: ReadCache, number: int) -> bool:
+    return (await cache.read(ListServiceHealth(f"s{number}"), ReadOptions(), datacenter="dc1"))[1].is_hit
+
+
+async def test_a_reader_of_thousands_of_services_gets_only_hits(cache):
+    assert not any([await is_hit(cache, number) for number in range(3000)])
+    assert all([await is_hit(cache, number) for number in range(3000)])
+
+
+async def test_only_the_most_recent_entries_outlast_an_hour_without_reads(autojump_clock, cache, monkeypatch):
+    monkeypatch.setattr("agent.cluster.state.read_cache.LASTING_ENTRIES_MAX", 2)
+    for number in range(4):
+        await is_hit(cache, number)
+    await trio.sleep(UNUSED_S - 1)
+    assert await is_hit(cache, 0)
+    await trio.sleep(2 * UNUSED_S)
+    assert [await is_hit(cache, number) for number in range(4)] == [True, False, False, True]
+
+
+async def test_a_pinned_entry_is_not_evicted_until_it_is_unpinned(cache, monkeypatch):
+    monkeypatch.setattr("agent.cluster.state.read_cache.ENTRIES_MAX", 1)
+    await is_hit(cache, 0)
+    unpin = cache.pin(ListServiceHealth("s0"), lambda _: None, lambda *, reached: None, datacenter="dc1")
+    assert [await is_hit(cache, number) for number in (1, 2, 0)] == [False, False, True]
+    unpin()
+    assert [await is_hit(cache, number) for number in (0, 1, 0)] == [True, False, False]

@@ -185,6 +185,19 @@ async def test_cached_reads_do_not_use_up_the_subscriptions_of_callers(monkeypat
         assert [view.encoded for view in subscribed] == [encode(Topic(GetKv("a"), None, False))]
 
 
+async def test_a_long_query_takes_the_room_of_several_subscriptions(monkeypatch):
+    monkeypatch.setattr(views, "CALLER_TOPICS_MAX", 3)
+    first, second = (letter * views.USUAL_TOPIC_BYTES for letter in "ab")
+    async with world(expect=1) as cluster:
+        _, client = await cluster.start_server("s1"), await cluster.start_client("c1")
+        await client.write(KvSet("c"))
+        for key in (first, first, second, second, "c", "c"):
+            await client.backend.read(GetKv(key), STALE)
+        await until(lambda: client.backend.read_at_once(GetKv("c"), STALE))
+        assert client.backend.read_at_once(GetKv(first), STALE)
+        assert client.backend.read_at_once(GetKv(second), STALE) is None
+
+
 async def test_cached_reads_do_not_use_up_the_subscriptions_of_sidecars(monkeypatch):
     monkeypatch.setattr(views, "SIDECAR_TOPICS_MAX", 8)
     async with world(expect=1) as cluster:
