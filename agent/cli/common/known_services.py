@@ -1,13 +1,13 @@
 """Notes about service names that are not registered, and so may be misspelled."""
 
 from collections.abc import Iterable, Iterator
-from contextlib import suppress
+from typing import Any, cast
 
 import click
 import httpx
 
 from agent.cli.common.client import Api, notices_in
-from mesh.errors import ConfigError, unregistered_service
+from mesh.errors import unregistered_service
 from mesh.model.users import is_user_name
 from mesh.names import ServiceRef, fold, qualified_name
 
@@ -31,13 +31,13 @@ def warn_unknown(
 
 def unknown_services(api: Api, names: Iterable[str | ServiceRef], *, has_namespaces: bool = False) -> Iterator[str]:
     """Yield the notes of `warn_unknown`."""
-    services = api.aside("/v1/catalog/services")
-    if not isinstance(services, dict) or not services:
-        return
-    known = {fold(name): name for name in services}
     given = (ServiceRef(one) if isinstance(one, str) else one for one in names)
     given = (one for one in given if not is_user_name(one.name))
     spellings = {one: _spellings(one, has_namespaces=has_namespaces) for one in given if one.name not in ("", "*")}
+    services = api.aside("/v1/catalog/services") if spellings else None
+    if not isinstance(services, dict) or not services:
+        return
+    known = {fold(name): name for name in services}
     missing = [one for one, found in spellings.items() if found.isdisjoint(known)]
     if missing:
         others = {*_external_hosts(api), *_declared_services(api)}
@@ -70,20 +70,19 @@ def _declared_services(api: Api) -> Iterator[str]:
                 yield fold(name)
 
 
-def _external_hosts(api: Api) -> Iterator[str]:
-    """Yield the lowercased host names of all ServiceEntry resources, or nothing if they cannot be fetched."""
-    resources = api.aside("/v1/resources", {"kind": "ServiceEntry"})
-    if not isinstance(resources, list) or not resources:
-        return
-    # Imported here because the manifest parser takes longer to load than most commands take to run.
-    from agent.common.definitions.resources import read_resources
-    from mesh.resources.document import document_of
+def stored_specs(api: Api, kind: str) -> list[dict[str, Any]]:
+    """Return the specs of the resources of one kind, or [] if they cannot be fetched.
 
-    for resource in resources:
-        source = resource.get("Source") if isinstance(resource, dict) else None
-        with suppress(ConfigError):
-            for one in read_resources({"": str(source or "").encode()}).accepted:
-                for host in map(fold, document_of(one.entry).table.texts("hosts")):
-                    yield host
-                    if host.endswith(".svc.cluster.local"):  # rules refer to it like a service
-                        yield host.partition(".")[0]
+    With `spec`, the agent does not work out their effects, for which it would translate all resources.
+    """
+    resources = cast(list[dict[str, Any]], api.aside("/v1/resources", {"kind": kind, "spec": ""}) or [])
+    return [resource.get("Spec", {}) for resource in resources]
+
+
+def _external_hosts(api: Api) -> Iterator[str]:
+    """Yield the lowercased host names of all ServiceEntry resources."""
+    for spec in stored_specs(api, "ServiceEntry"):
+        for host in map(fold, spec.get("hosts") or ()):
+            yield host
+            if host.endswith(".svc.cluster.local"):  # rules refer to it like a service
+                yield host.partition(".")[0]

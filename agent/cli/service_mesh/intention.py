@@ -9,7 +9,7 @@ import httpx
 
 from agent.cli.common.client import Api, CallFailed, Json, connect, print_warnings
 from agent.cli.common.flags import GoCommand, GoGroup, Pair, api_flags, format_flag
-from agent.cli.common.known_services import warn_unknown
+from agent.cli.common.known_services import stored_specs, warn_unknown
 from agent.cli.common.local_writes import note_local_write, secondaries, warn_of_secondary
 from agent.cli.common.not_seen import not_seen
 from agent.cli.common.output import print_columns, print_json, print_table, printable
@@ -236,8 +236,7 @@ def _explanation(api: Api, pair: dict[str, str]) -> dict[str, Any]:
     The explanation is fetched only if an AuthorizationPolicy or ServiceEntry exists, since those can override
     intentions. Return {} if none exists or the request fails.
     """
-    resources = api.aside("/v1/resources")
-    if any(one["Kind"] in ("AuthorizationPolicy", "ServiceEntry") for one in _objects(resources or [])):
+    if any(stored_specs(api, kind) for kind in ("AuthorizationPolicy", "ServiceEntry")):
         with suppress(CallFailed):
             return dict(api.attempt("POST", "/v1/resources/explanation", pair).json())
     return {}
