@@ -6,6 +6,8 @@ import sys
 
 _INTERRUPTED_STATUS = 130  # 128 + SIGINT, as shells report it
 _START_TIMEOUTS_S = {("agent",): 90.0, ("workloads", "run"): 30.0}  # TimeoutStartSec of their units
+# Scripts run these in loops. Each only reads its input and calls the API, so it imports a module on first use.
+_SHORT_COMMANDS = ("catalog", "config", "intention", "kv", "members", "services")
 
 
 def main() -> None:
@@ -22,8 +24,10 @@ def main() -> None:
 
             if try_quick_run():
                 return
-        from agent.system.imports import gc_paused, hidden_modules
+        from agent.system.imports import gc_paused, hidden_modules, import_on_first_use
 
+        if sys.argv[1:] and sys.argv[1] in _SHORT_COMMANDS:
+            import_on_first_use()
         with hidden_modules("httpx._main"):  # httpx's own command line, which imports rich and pygments
             with gc_paused():
                 from agent.cli import main as cli

@@ -1,10 +1,24 @@
-"""Context managers that reduce the CPU time of imports when a process starts."""
+"""Ways to reduce the CPU time of imports when a process starts."""
 
 import gc
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager
-from typing import cast
+from typing import Final, cast
+
+# The packages whose imports may be deferred. Other libraries may rely on an import's side effects, or on its failure.
+_DEFERRING: Final = sys.stdlib_module_names | {"agent", "certifi", "click", "h11", "httpx", "mesh", "msgspec", "rich"}
+_YOUNG_OBJECTS_MAX: Final = 200_000  # more than the imports of any command create
+
+
+def import_on_first_use() -> None:
+    """Treat further module-level imports as `lazy`, until the process exits.
+
+    This suits only a short command. A process that outlives an upgrade or drops its privileges might not find a module.
+    """
+    sys.set_lazy_imports_filter(lambda importer, *_: str(importer).partition(".")[0] in _DEFERRING)
+    sys.set_lazy_imports("all")
+    gc.set_threshold(_YOUNG_OBJECTS_MAX)  # `gc_paused` cannot cover imports that happen at any time
 
 
 @contextmanager

@@ -3,11 +3,19 @@
 import json
 import subprocess
 import sys
+from contextlib import nullcontext
+from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 
+from agent.app import run_agent
+from agent.common.config import AgentConfig
+from agent.common.config.values import Ports
 from agent.system.imports import hidden_modules
+from agent.system.runtime import Runtime
+from tests.support.host.loopback import free_ports
 
 pytestmark = pytest.mark.slow
 
@@ -63,6 +71,65 @@ def test_a_command_imports_only_what_it_needs(tmp_path, monkeypatch, command, un
     assert not unwanted & set(report["modules"])
     assert report["collections"] < COLLECTIONS_MAX
     assert report["is_gc_enabled"]
+
+
+FILES = {
+    "service.json": '{"service": {"name": "web", "port": 80, "check": {"ttl": "1h"}}}',
+    "entry.hcl": 'Kind = "service-defaults"\nName = "web"\nProtocol = "http"',
+    "mistyped.yaml": "Kind: service-defaults\nName: web\nProtocl: http",
+    "external.yaml": """apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: pay}
+spec: {hosts: [pay.example.com], ports: [{number: 443, name: tls, protocol: TLS}], resolution: DNS}""",
+}
+UNUSED_BY_SHORT_COMMANDS = UNUSED_BY_CLIENTS | {"cryptography", "idna", "mesh.resources.document", "subprocess"}
+# Each command, the number of modules that it may load, and its standard error.
+SHORT_COMMANDS = [
+    ("kv put key value", 222, ""),
+    ("kv get key", 222, ""),
+    ("members", 235, ""),
+    ("services register service.json", 285, ""),
+    ("catalog services", 222, ""),
+    ("config write entry.hcl", 335, ""),
+    ("config write mistyped.yaml", 320, "Error: mistyped.yaml:3: Protocl: unknown key (did you mean Protocol?)\n"),
+    ("intention create web pay.example.com", 245, ""),
+    ("intention check wbe web", 245, "Note: service wbe is not registered yet (did you mean web?)\n"),
+]
+
+
+async def test_a_short_command_stays_within_its_budget_until_it_exits(nursery, tmp_path, monkeypatch):
+    """A module costs about half a millisecond of CPU time. click and httpx need most of these."""
+    http, gossip, rpc = free_ports(3)
+    config = AgentConfig(
+        node_name="server",
+        data_dir=str(tmp_path / "data"),
+        server=True,
+        bootstrap_expect=1,
+        bind_address="127.0.0.1",
+        advertise_address="127.0.0.1",
+        ports=Ports(http=http, serf_lan=gossip, serf_wan=-1, server=rpc, dns=-1),
+    )
+    _sender, signals = trio.open_memory_channel(0)
+    nursery.start_soon(partial(run_agent, config, Runtime(), signals=lambda _: nullcontext(signals)))
+    monkeypatch.setenv("MESH_HTTP_ADDR", f"127.0.0.1:{http}")
+    for name, text in FILES.items():
+        (tmp_path / name).write_text(text)
+
+    async def mesh(command):
+        words = (str(tmp_path / word) if word in FILES else word for word in command.split())
+        report, errors = await trio.to_thread.run_sync(run, "agent", *words)
+        return report, errors.replace(f"{tmp_path}/", "")
+
+    with trio.fail_after(120):
+        while (await mesh("kv put key value"))[1]:
+            await trio.sleep(0.1)
+    assert "Error" not in (await mesh("apply -f external.yaml"))[1]
+    for command, modules_max, expected_errors in SHORT_COMMANDS:
+        report, errors = await mesh(command)
+        assert errors == expected_errors
+        assert not UNUSED_BY_SHORT_COMMANDS & set(report["modules"]), command
+        assert len(report["modules"]) <= modules_max, command
+        assert report["collections"] < COLLECTIONS_MAX, command
 
 
 def test_an_agent_is_imported_without_garbage_collections(tmp_path):

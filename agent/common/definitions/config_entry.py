@@ -19,7 +19,7 @@ from mesh.jwt.keys import read_keys
 from mesh.model.config_entry import GENERAL_KINDS, ConfigEntry
 from mesh.model.destinations import stray_space_problem
 from mesh.model.pattern_budget import charge_patterns_in, limited_patterns
-from mesh.resources.token_providers import JWT_PROVIDER, jwt_provider
+from mesh.resources.token_providers import jwt_provider
 from mesh.state.filter import FAILED, FieldTree, Filter
 from mesh.state.validation import SINGLETON_NAMES, require_config_entry
 from mesh.traffic.effective import general_config
@@ -152,7 +152,7 @@ def _jwt_provider_warnings(entry: ConfigEntry) -> Iterator[str]:
 
     Do nothing for config entries of other kinds.
     """
-    if entry.kind != JWT_PROVIDER:
+    if entry.kind != "jwt-provider":
         return
     try:
         provider = jwt_provider(entry)
