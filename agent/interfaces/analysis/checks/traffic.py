@@ -3,7 +3,7 @@
 import difflib
 import shlex
 from collections import Counter
-from collections.abc import Callable, Collection, Iterator, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
 from typing import Final
 
@@ -244,8 +244,19 @@ def _check_failing(
         yield Finding.of(
             kinds.CALLS_FAIL, _with(f"{text}: {cause}" if cause else text, sick) + routes, fix, *objects, level=level
         )
-    # Retries and ejection hide these from the error rate, as does the time since a request stalled.
-    for key in sorted((instances.keys() | edges.keys()) - {*reported, *explained}):
+    hidden = sorted((instances.keys() | edges.keys()) - {*reported, *explained})
+    yield from _check_hidden(traffic, hidden, edges, instances, of_network)
+
+
+def _check_hidden(
+    traffic: Traffic,
+    keys: Iterable[str],
+    edges: Mapping[str, Sequence[EdgeRow]],
+    instances: Mapping[str, list[InstanceRow]],
+    of_network: Callable[[str], tuple[str, str] | None],
+) -> Iterator[Finding]:
+    """Yield the problems that retries, ejection or the time since a request stalled hide from the error rate."""
+    for key in keys:
         slow = [one for one in traffic.slow_instances if fold(one.service) == key]
         frozen, sick = [one for one in slow if one.unanswered_s], instances.get(key, [])
         hanging = _hanging(edges.get(key, ()), 1 if frozen or sick else FAILURES_MIN)
