@@ -20,7 +20,7 @@ def short_names(cluster: StoredCluster) -> Iterator[Change]:
             yield Change(
                 kind="moved",
                 subject=f"calls to a replica of {name}",
-                text="HTTP calls to its short name or to a container's name begin to avoid a replica that fails, "
+                text="HTTP calls to its short name begin to avoid a replica that fails, "
                 "and to follow the service's consistent hash, if it has one",
                 fix=f"if its replicas are not interchangeable, set Config.{setting} = false in proxy-defaults",
             )

@@ -85,7 +85,15 @@ def keeps_probe(rule: Rule | None, targets: Iterable[TargetConfig], service: str
     return any(target.name in names and fold(target.service) == fold(service) for target in targets)
 
 
-def has_rule(movable: Movable, route_retry: RetryPolicy | None) -> bool:
-    """Return whether the service's own rule applies to a call. A route's retry policy replaces the target's."""
+def has_shared_name(request: RequestHead, shared_names: tuple[str, ...]) -> bool:
+    """Return whether a request names all replicas. Any other name, and an address, may stand for one shard."""
+    return request.authority.partition(b":")[0].lower().decode("latin-1") in shared_names
+
+
+def has_rule(movable: Movable, route_retry: RetryPolicy | None, request: RequestHead | None = None) -> bool:
+    """Return whether a rule lets a request move, or any request. A route's retry policy replaces the target's."""
     retries = movable.retries if route_retry is None else route_retry.retries > 0
-    return movable.ejects or movable.hashes or retries
+    if movable.ejects or retries:
+        return True
+    balances_replicas = movable.ejects_replicas or movable.hashes
+    return balances_replicas and (request is None or has_shared_name(request, movable.shared_names))

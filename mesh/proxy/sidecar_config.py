@@ -160,8 +160,9 @@ class Movable(msgspec.Struct, frozen=True, kw_only=True):
     group: str  # the address of the listener whose target has them
     ejects: bool
     retries: bool
-    replicas: bool = False  # of one Compose service, among which the caller has not chosen
-    hashes: bool = False  # only with `replicas`
+    shared_names: tuple[str, ...] = ()  # of a Compose service; a call to one has not chosen among the replicas
+    ejects_replicas: bool = False  # this and `hashes` apply only to calls to those names
+    hashes: bool = False
 
 
 class RoleConfig(msgspec.Struct, frozen=True, kw_only=True):

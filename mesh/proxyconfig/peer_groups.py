@@ -6,6 +6,7 @@ An HTTP call then prefers the dialed instance, and its retries and that instance
 
 A caller of a Compose service's short name has not chosen among its *replicas*: the engine's DNS has. A group of
 neighbours that consists of such replicas therefore needs no rule for ejection, and follows the service's hash policy.
+Both apply only to requests with the service's name as their host, because `shop-api-1` resolves to the same address.
 
 Peers are instances with the same tags, metadata and subsets. A caller may have chosen by any of these, as in a write to
 the primary. Authorization policies select by them too, and a caller's agent does not receive its callees' policies. So
@@ -55,12 +56,13 @@ from mesh.traffic.entries.routing import ServiceResolver
 from mesh.traffic.policy import RetryPolicy
 from mesh.traffic.route import Forward, Rule
 
-Reason = Literal["moves", "tcp", "no_rule", "probe", "own_service", "direct", "unproven", "no_peer", "waiting"]
+Reason = Literal["moves", "tcp", "no_rule", "named", "probe", "own_service", "direct", "unproven", "no_peer", "waiting"]
 
 _REASONS: Final[Mapping[Reason, str]] = {
     "moves": "retries and ejection use the instances with the same tags, metadata and subsets",
     "tcp": "it is a TCP connection",
     "no_rule": "the service has no retry policy or outlier detection of its own for it",
+    "named": "its host is not the service's name, so it may be meant for one replica",
     "probe": "it is a scrape or a health check",
     "own_service": "the caller is an instance of the same service",
     "direct": "the instance has DialedDirectly",
@@ -145,9 +147,11 @@ class PeerGroups:
         """
         rules = self._rules(row, listener, target)
         retries = _retries_to(listener, target) if request is None else [request.retry]
+        head = None if request is None else request.head
         conditions: tuple[tuple[Reason, Callable[[], bool]], ...] = (
             ("tcp", lambda: listener.protocol != "http" and not listener.detects),
             ("no_rule", lambda: not any(has_rule(rules, retry) for retry in retries)),
+            ("named", lambda: not any(has_rule(rules, retry, head) for retry in retries)),
             ("probe", lambda: request is not None and is_probe(request.head)),
             ("own_service", lambda: is_own_instance(self._here, self._service)),
             ("direct", lambda: self._is_direct(row)),
@@ -209,7 +213,10 @@ class PeerGroups:
         config = next(config for config in (listener.target, *listener.targets) if config.name == target)
         by_default = config.avoids_unhealthy and (config.outlier is None or config.outlier.is_enforcing)
         hashes = bool(config.load_balancing.hash_policies)
-        return replace(rules, ejects=ejects or by_default, replicas=True, hashes=hashes)
+        full_name = replicated_service(row.service)
+        short_name = full_name[len(row.service.meta[PROJECT_KEY]) + 1 :]
+        names = tuple(sorted({fold(name) for name in (short_name, full_name, self._service)}))
+        return replace(rules, shared_names=names, ejects_replicas=by_default, hashes=hashes)
 
     @cached_property
     def _of_replicas(self) -> set[object]:

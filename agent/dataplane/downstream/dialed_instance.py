@@ -127,7 +127,7 @@ class DialedInstance(Instance):
         movable, group = self._target.config.movable, self._group()
         if movable is None or group is None or not group.avoids(self.endpoint.key):
             return False
-        return movable.ejects or (movable.retries and self._router.routing is None)
+        return movable.ejects or movable.ejects_replicas or (movable.retries and self._router.routing is None)
 
     def _pools(self) -> list[PooledEndpoint]:
         group = self._group()

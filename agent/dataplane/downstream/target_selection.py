@@ -354,16 +354,13 @@ class HttpRouter(ListenerRouter):
         assert isinstance(target, PooledTarget)
         assert self.find_group is not None
         movable = target.config.movable
-        if movable is None or not has_rule(movable, None if route is None else route.rule.retry) or is_probe(request):
+        retry = None if route is None else route.rule.retry
+        if movable is None or not has_rule(movable, retry, request) or is_probe(request):
             return plan
         if accepted.bound is not None or authenticates_connection(request.headers):
             return plan  # the login is valid only on one connection
         group = self.find_group(movable.group)
-        return (
-            group.adopt(plan, target.endpoints[0], are_replicas=movable.replicas)
-            if isinstance(group, PeerGroup)
-            else plan
-        )
+        return group.adopt(plan, target.endpoints[0], movable.shared_names) if isinstance(group, PeerGroup) else plan
 
 
 def _chain_router(listener: ListenerConfig, former: Routing | None) -> Router:

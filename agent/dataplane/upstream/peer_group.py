@@ -9,7 +9,7 @@ from agent.dataplane.upstream.pooled_endpoint import PooledEndpoint
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.proxy.attempts import UpstreamAttempt
 from mesh.proxy.confirmation import CHECKS_PASS
-from mesh.proxy.dialed_calls import MOVED
+from mesh.proxy.dialed_calls import MOVED, has_shared_name
 from mesh.proxy.freeze_watch import FreezeWatch
 from mesh.proxy.host_counts import Row
 from mesh.proxy.http_exchange import Exchange, Plan
@@ -22,8 +22,8 @@ class PeerGroup(PooledTarget):
     Retries and the calls of an ejected instance are balanced. All attempts are evidence for ejection. Calls also avoid
     an instance that one of the `watches` shows to be frozen.
 
-    Among replicas, a request's hash replaces the choice. The calls just after a failure are balanced too: the default
-    ejection compares an instance with its peers, and a client may always dial the same one.
+    For a name that replicas share, a request's hash replaces the choice. Such calls are also balanced just after a
+    failure: the default ejection compares an instance with its peers, and a client may always dial the same one.
     """
 
     def __init__(
@@ -31,7 +31,7 @@ class PeerGroup(PooledTarget):
     ) -> None:
         super().__init__(reactor, rng, metrics, names, row)
         self.watches: dict[FreezeWatch, str] = {}  # those that may be probing, with their endpoints' keys
-        self._are_replicas = False
+        self._shared_names: tuple[str, ...] = ()
 
     def _frozen_endpoints(self) -> list[PooledEndpoint]:
         self.watches = {watch: key for watch, key in self.watches.items() if watch.is_probing}
@@ -44,9 +44,9 @@ class PeerGroup(PooledTarget):
         is_frozen = self.endpoint_with(key) in frozen
         return is_frozen and any(peer.health.is_serving and peer not in frozen for peer in self.endpoints)
 
-    def adopt(self, plan: Plan, dialed: PooledEndpoint, *, are_replicas: bool) -> Plan:
+    def adopt(self, plan: Plan, dialed: PooledEndpoint, shared_names: tuple[str, ...]) -> Plan:
         """Return the plan for this target, given one whose target has only the dialed endpoint."""
-        self._are_replicas = are_replicas  # the same for all of the group's addresses
+        self._shared_names = shared_names  # the same for all of the group's addresses
         own = self.endpoint_with(dialed.key)
         if own is None:
             return plan
@@ -80,7 +80,8 @@ class PeerGroup(PooledTarget):
         dialed, retried, ejector = self.endpoint_with(exchange.plan.dialed), exchange.retry_state, self.ejector
         if dialed is None or exchange.tried or attempt.moves or (retried is not None and retried.retries):
             return super()._choose(attempt, exchange)
-        if self._are_replicas and (exchange.request_hash is not None or dialed.health.yields):
+        prefers_balancing = exchange.request_hash is not None or dialed.health.yields
+        if prefers_balancing and has_shared_name(exchange.request, self._shared_names):
             return super()._choose(attempt, exchange)
         if ejector.suspends:
             ejector.review(self.reactor.now)

@@ -405,6 +405,22 @@ async def test_a_replica_outside_the_catalog_gets_only_its_own_calls_which_move(
         assert await dialer.outcomes("a") == {("b", 200): 10}
 
 
+@pytest.mark.parametrize("path", CONTAINERS)
+async def test_only_calls_to_the_services_name_leave_a_failing_replica(autojump_clock, monkeypatch, path):
+    async with manifest_mesh(node="host") as mesh:
+        for command in (FormatsBegin(LEVEL), VirtualIpsBegin()):
+            await mesh.backend.apply(command)
+        dialer = Dialer(mesh, monkeypatch, path)
+        for number, name in enumerate("ab", 1):
+            await dialer.add(name, meta={PROJECT_KEY: "shop", NAME_KEY: f"shop-store-{number}"})
+        await dialer.add("caller", "web", calls=True)
+        mesh.apps["a"].status = 503
+        for host in ("store", "Store:8080", "shop-store"):
+            assert (await dialer.outcomes("a", headers={"host": host}))["b", 200] >= 5
+        for host in ("shop-store-1", "shop-store-1:8080", "store-1", "172.18.0.2:8080", "store.example.com"):
+            assert await dialer.outcomes("a", 2, headers={"host": host}) == {("a", 503): 2}
+
+
 @pytest.mark.parametrize("manifests", [(), (RETRIES,)], ids=["no rule", "retries"])
 @pytest.mark.parametrize("config", [{}, {"in_process_calls": False}], ids=["in process", "over TCP"])
 async def test_an_applications_connection_close_reaches_its_client(autojump_clock, dialing, manifests, config):
