@@ -6,8 +6,11 @@ import sys
 
 _INTERRUPTED_STATUS = 130  # 128 + SIGINT, as shells report it
 _START_TIMEOUTS_S = {("agent",): 90.0, ("workloads", "run"): 30.0}  # TimeoutStartSec of their units
-# Scripts run these in loops. Each only reads its input and calls the API, so it imports a module on first use.
-_SHORT_COMMANDS = ("catalog", "config", "intention", "kv", "members", "services")
+# Each of these only reads its input and calls the API, so it imports a module on first use.
+_SHORT_COMMANDS = (
+    *("catalog", "config", "intention", "kv", "members", "services"),
+    *("analyze", "apply", "delete", "diff", "explain", "get"),
+)
 
 
 def main() -> None:

@@ -82,7 +82,7 @@ kind: ServiceEntry
 metadata: {name: pay}
 spec: {hosts: [pay.example.com], ports: [{number: 443, name: tls, protocol: TLS}], resolution: DNS}""",
 }
-UNUSED_BY_SHORT_COMMANDS = UNUSED_BY_CLIENTS | {"cryptography", "idna", "mesh.resources.document", "subprocess"}
+UNUSED_BY_SHORT_COMMANDS = UNUSED_BY_CLIENTS | {"cryptography", "idna", "subprocess"}
 # Each command, the number of modules that it may load, and its standard error.
 SHORT_COMMANDS = [
     ("kv put key value", 222, ""),
@@ -92,6 +92,9 @@ SHORT_COMMANDS = [
     ("catalog services", 222, ""),
     ("config write entry.hcl", 335, ""),
     ("config write mistyped.yaml", 320, "Error: mistyped.yaml:3: Protocl: unknown key (did you mean Protocol?)\n"),
+    ("apply -f external.yaml", 430, ""),
+    ("get", 230, ""),
+    ("explain -from=web -to=web", 290, ""),
     ("intention create web pay.example.com", 245, ""),
     ("intention check wbe web", 245, "Note: service wbe is not registered yet (did you mean web?)\n"),
 ]
@@ -123,7 +126,6 @@ async def test_a_short_command_stays_within_its_budget_until_it_exits(nursery, t
     with trio.fail_after(120):
         while (await mesh("kv put key value"))[1]:
             await trio.sleep(0.1)
-    assert "Error" not in (await mesh("apply -f external.yaml"))[1]
     for command, modules_max, expected_errors in SHORT_COMMANDS:
         report, errors = await mesh(command)
         assert errors == expected_errors
