@@ -235,6 +235,9 @@ ingress:
   default: false
   # Other classes whose Ingresses its gateway serves too, such as nginx.
   adoptClasses: []
+  # The keys of ingress-nginx's ConfigMap that your policies replace, such as global-auth-url. Any other key that
+  # restricts access disables the adopted Ingresses.
+  replacedSettings: []
   # The TLS Secret for hosts without their own, as NAME in this release's namespace or as NAMESPACE/NAME.
   defaultCertificate: ""
   # The annotations of the gateway's Service, such as those for a cloud's load balancer.

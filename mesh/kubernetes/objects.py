@@ -221,3 +221,9 @@ class Service(Object, frozen=True, kw_only=True):
     def is_external_name(self) -> bool:
         """True if it is only a DNS alias."""
         return self.spec.type == "ExternalName"
+
+
+class ConfigMap(Object, frozen=True, kw_only=True):
+    """A ConfigMap."""
+
+    data: dict[str, str] = {}

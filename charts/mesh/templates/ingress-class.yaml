@@ -17,6 +17,9 @@ metadata:
     {{- with $values.adoptClasses }}
     mesh/adopt-classes: {{ join "," . | quote }}
     {{- end }}
+    {{- with $values.replacedSettings }}
+    mesh/replaced-settings: {{ join "," . | quote }}
+    {{- end }}
     {{- with $values.defaultCertificate }}
     mesh/default-certificate: {{ quote . }}
     {{- end }}

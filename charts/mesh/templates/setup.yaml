@@ -75,6 +75,9 @@ rules:
 {{- include "mesh.setupClusterRules" . }}
 # The objects whose behaviour the check before an upgrade compares
 - {apiGroups: [""], resources: [namespaces, nodes, pods, services], verbs: [list]}
+{{- if has "ingress" (include "mesh.apis" . | fromJsonArray) }}
+- {apiGroups: [""], resources: [configmaps], verbs: [list]}
+{{- end }}
 - {apiGroups: [admissionregistration.k8s.io], resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations], verbs: [list]}
 - {apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [get, list]}
 - {apiGroups: [apiregistration.k8s.io], resources: [apiservices], verbs: [list]}

@@ -4,7 +4,7 @@ from collections.abc import Callable, Container, Iterator, Mapping
 from typing import Any, NamedTuple
 
 from mesh.kubernetes.kinds import Json, Key
-from mesh.kubernetes.objects import Object, Service
+from mesh.kubernetes.objects import ConfigMap, Object, Service
 from mesh.kubernetes.resources.kinds import Resource
 from mesh.resources.names import ROOT_NAMESPACE
 
@@ -31,6 +31,7 @@ class Cluster(NamedTuple):
     serves_ingress: bool = False
     shares_istio_egress: bool = False
     accounts: Container[Key] = ()  # the service accounts, which include those of jobs that are not running
+    nginx_config_maps: Mapping[Key, ConfigMap] = {}
 
     def of(self, kind: str) -> Mapping[Key, Resource]:
         """Return the objects of a kind."""

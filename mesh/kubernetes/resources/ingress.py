@@ -9,12 +9,13 @@ from mesh.errors import ConfigError
 from mesh.gateways.ingress.listeners import HTTP_PORT, HTTPS_PORT
 from mesh.kubernetes.kinds import Json, Key
 from mesh.kubernetes.resources.cluster import Cluster, Origin, objects_at, values_at
+from mesh.kubernetes.resources.ingress_nginx import global_restrictions
 from mesh.kubernetes.resources.kinds import Resource
 from mesh.kubernetes.resources.wanted import Wanted, candidate, resource_entry
 from mesh.kubernetes.settings import PREFIX
 from mesh.resources.gateway_api.parents import SERVICE_ENTRY, deployed_name
+from mesh.resources.ingress.annotations import MISSING_POLICY, is_for_controllers
 from mesh.resources.ingress.annotations import PREFIX as NGINX_PREFIX
-from mesh.resources.ingress.annotations import is_for_controllers
 from mesh.resources.ingress.external_names import EXTERNAL_NAMES, is_external_name
 from mesh.resources.ingress.schemas import (
     CLASS_ANNOTATION,
@@ -32,6 +33,7 @@ from mesh.resources.names import is_external_host
 from mesh.traffic.external_hosts import canonical_host, wildcards_over
 
 ADOPT_ANNOTATION: Final = f"{PREFIX}adopt-classes"
+REPLACED_ANNOTATION: Final = f"{PREFIX}replaced-settings"
 SERVICE_ANNOTATIONS: Final = f"{PREFIX}service-annotations"
 
 _CLASS_ANNOTATIONS: Final = (
@@ -78,6 +80,21 @@ class IngressObjects:
         """Return whether the class of an Ingress has another controller, which then decides about its status."""
         return self._class_name(ingress) in self._foreign
 
+    @property
+    def has_adopted(self) -> bool:
+        """True if Mesh serves an Ingress of another class."""
+        return any(self._class_name(self._cluster.of(INGRESS)[key]) not in self.classes for key in self.class_of)
+
+    def missing_restrictions(self, ingress: Resource) -> str:
+        """Return the settings of ingress-nginx that protect an adopted Ingress and that nothing replaces, or ""."""
+        if (name := self._class_name(ingress)) in self.classes or not self._cluster.nginx_config_maps:
+            return ""
+        adopting = self.classes[self.class_of[ingress.key]]
+        replaced = adopting.metadata.annotations.get(REPLACED_ANNOTATION, "").replace(",", " ").split()
+        adopted = self._cluster.of(INGRESS_CLASS).get(Key("", name))
+        found = global_restrictions(ingress, adopted, self._cluster.nginx_config_maps.values())
+        return ", ".join(f"{key} (ConfigMap {config_map.key})" for key, config_map in found if key not in replaced)
+
     def gateway_key(self, ingress_class: Resource) -> Key:
         """Return the Service of a class's gateway: the one in its parameters, or `ingress-CLASS`."""
         given = ingress_class.spec.get("parameters") or {}
@@ -96,6 +113,8 @@ class IngressObjects:
             specs: list[Json] = [{"controller": CONTROLLER, "parameters": parameters}]
         elif kind == INGRESS and resource.key in self.class_of:
             annotations = controller_annotations(resource) | self._external_names(resource)
+            if missing := self.missing_restrictions(resource):
+                annotations[MISSING_POLICY] = missing
             metadata |= {"namespace": resource.key.namespace, "annotations": annotations}
             specs = [{**resource.spec, "ingressClassName": self.class_of[resource.key]}]
             if any("resource" in one for one in _backends(resource.spec)):

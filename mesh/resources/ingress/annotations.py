@@ -15,6 +15,8 @@ from mesh.traffic.route import Redirect
 
 PREFIX: Final = "nginx.ingress.kubernetes.io/"
 LOGIN_ANNOTATION: Final = "ingress.mesh/auth-provider"
+# The controller lists the global restrictions that an adopted Ingress would lose. `_RESTRICTING` matches the name.
+MISSING_POLICY: Final = "ingress.mesh/missing-policy"
 _NUMBER_MAX: Final = 2**31 - 1
 
 _CONTROLLERS: Final = re.compile(

@@ -18,6 +18,7 @@ from mesh.proxy.rule_validation import SECONDS_MAX, check_load_balancing
 from mesh.resources.ingress.access import AuthUrl, auth_url, basic_auth, client_ca, login, source_ranges
 from mesh.resources.ingress.annotations import (
     AUTHORITY,
+    MISSING_POLICY,
     Annotations,
     Finding,
     NotSupported,
@@ -158,7 +159,10 @@ def settings_of(annotations: Mapping[str, str], namespace: str) -> Settings:
         passes_tls=given.optional("ssl-passthrough", flag, default=False),
     )
     if given.essential("enable-global-auth", flag, default=False):
-        given.report("unsupported", "enable-global-auth", "Mesh does not read the controller's ConfigMap; use auth-url")
+        given.report("unsupported", "enable-global-auth", "Mesh has no global authentication; use auth-url")
+    if missing := given.essential(MISSING_POLICY, str, ""):
+        fix = "add an AuthorizationPolicy for the gateway, and list each key in the chart's ingress.replacedSettings"
+        given.report("unsupported", MISSING_POLICY, f"Mesh does not apply ingress-nginx's {missing}; {fix}")
     given.ignore("limit-(?:white|allow)list", "the limit applies to all clients")
     try:
         settings = replace(settings, external_names=external_names(annotations))

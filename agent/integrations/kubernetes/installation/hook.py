@@ -4,12 +4,12 @@ from typing import Final
 
 from agent.integrations.kubernetes.client import ApiError, KubeClient
 from agent.integrations.kubernetes.installation.setup import set_up
-from agent.integrations.kubernetes.installation.stored import LABELS, ConfigMap
+from agent.integrations.kubernetes.installation.stored import LABELS
 from mesh.errors import ConfigError
 from mesh.kubernetes.controller_config import HookConfig, InstallationConfig
 from mesh.kubernetes.installation import CA_KEY, RECORD
 from mesh.kubernetes.kinds import CONFIG_MAP, JOB, STATEFUL_SET, Json, Key, Kind
-from mesh.kubernetes.objects import Object
+from mesh.kubernetes.objects import ConfigMap, Object
 from mesh.kubernetes.resources.grants import RBAC
 
 _BINDING: Final = Kind(RBAC, "v1", "ClusterRoleBinding", "clusterrolebindings")

@@ -11,13 +11,13 @@ import msgspec
 import trio
 
 from agent.integrations.kubernetes.client import ApiError, KubeClient
-from agent.integrations.kubernetes.installation.stored import ConfigMap, Secret, create_secret
+from agent.integrations.kubernetes.installation.stored import Secret, create_secret
 from agent.integrations.kubernetes.installation.trust import certificate_data, publish
 from mesh.errors import ConfigError, Unreachable
 from mesh.kubernetes.controller_config import InstallationConfig
 from mesh.kubernetes.installation import CA_KEY, RECORD, used_volumes
 from mesh.kubernetes.kinds import CONFIG_MAP, LEASE, SECRET, STATEFUL_SET, Json, Key, Kind
-from mesh.kubernetes.objects import Object, Part
+from mesh.kubernetes.objects import ConfigMap, Object, Part
 
 KEYS_SECRET: Final = "mesh"
 ATTEMPTS_MAX: Final = 30

@@ -9,7 +9,7 @@ import msgspec
 from agent.integrations.kubernetes.client import KubeClient
 from mesh.kubernetes.installation import KEEP
 from mesh.kubernetes.kinds import CONFIG_MAP, SECRET, Json, Key
-from mesh.kubernetes.objects import Object
+from mesh.kubernetes.objects import ConfigMap, Object
 
 LABELS: Final = {"app.kubernetes.io/name": "mesh"}
 
@@ -26,12 +26,6 @@ class Secret(Object, frozen=True, kw_only=True):
     def texts(self) -> dict[str, str]:
         """The data as strings."""
         return {name: value.decode(errors="replace") for name, value in self.data.items()}
-
-
-class ConfigMap(Object, frozen=True, kw_only=True):
-    """A ConfigMap."""
-
-    data: dict[str, str] = msgspec.field(default_factory=dict)
 
 
 def encoded(data: Mapping[str, str]) -> Json:

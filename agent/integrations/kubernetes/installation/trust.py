@@ -12,7 +12,7 @@ import trio
 
 from agent.integrations.kubernetes.client import ApiError, KubeClient
 from agent.integrations.kubernetes.informer import Informer, Pending
-from agent.integrations.kubernetes.installation.stored import ConfigMap, Secret, encoded, write_config_map
+from agent.integrations.kubernetes.installation.stored import Secret, encoded, write_config_map
 from agent.system.logs.repeats import RepeatedLog
 from mesh.ca.agents import new_key
 from mesh.errors import ConfigError, MeshError
@@ -20,7 +20,7 @@ from mesh.kubernetes.controller_certificate import renewed
 from mesh.kubernetes.controller_config import InstallationConfig
 from mesh.kubernetes.installation import CA_KEY, CHECKED_KEY, RECORD
 from mesh.kubernetes.kinds import CONFIG_MAP, SECRET, Json, Key, Kind
-from mesh.kubernetes.objects import Object, Part
+from mesh.kubernetes.objects import ConfigMap, Object, Part
 from mesh.kubernetes.resources.apply_analysis import WEBHOOK_NAME, analysis_path
 
 AUDIT_S: Final = 60.0

@@ -10,11 +10,10 @@ from typing import Final
 
 from agent.integrations.kubernetes.client import KubeClient
 from agent.integrations.kubernetes.informer import Informer
-from agent.integrations.kubernetes.installation.stored import ConfigMap
 from mesh.errors import Refused
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.kinds import CONFIG_MAP, NAMESPACE, POD, Key
-from mesh.kubernetes.objects import Object, Pod
+from mesh.kubernetes.objects import ConfigMap, Object, Pod
 from mesh.kubernetes.uninstallation import cut_off_report
 
 CONFIRM_S: Final = 3600

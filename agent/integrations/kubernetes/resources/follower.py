@@ -12,7 +12,7 @@ import trio
 
 from agent.common.http.api_client import AgentError
 from agent.integrations.kubernetes.context import Context
-from agent.integrations.kubernetes.informer import Pending
+from agent.integrations.kubernetes.informer import Informer, Pending
 from agent.integrations.kubernetes.resources.analyzer import Analyzer
 from agent.integrations.kubernetes.resources.credentials import Credentials
 from agent.integrations.kubernetes.resources.custom import CustomResources
@@ -22,13 +22,14 @@ from agent.system.error_isolation import Attempt, isolate
 from mesh.errors import Unreachable
 from mesh.kubernetes.enrollment.accounts import PodPort
 from mesh.kubernetes.kinds import CONFIG_MAP, NAMESPACE, SERVICE, Json, Key
-from mesh.kubernetes.objects import Object, Service
+from mesh.kubernetes.objects import ConfigMap, Object, Service
 from mesh.kubernetes.outsiders.port_policies import OPEN_PORT, bypass_notes, port_policies
 from mesh.kubernetes.resources.cluster import Cluster, Origin
 from mesh.kubernetes.resources.conditions import Report
 from mesh.kubernetes.resources.credentials import CREDENTIAL_KINDS, credentials_in, missing_secrets
 from mesh.kubernetes.resources.gateway_api import GatewayObjects
 from mesh.kubernetes.resources.ingress import IngressObjects
+from mesh.kubernetes.resources.ingress_nginx import NGINX_SELECTORS
 from mesh.kubernetes.resources.ingress_status import ingress_warnings
 from mesh.kubernetes.resources.intentions import UNMATCHED_SOURCE, unmatched_by_object
 from mesh.kubernetes.resources.kinds import WATCHED, Resource
@@ -91,6 +92,7 @@ class _Follower:
         self._unsupported = CustomResources(context.kube, others, self._wake)
         self._credentials = Credentials(context.kube, nursery, self._wake, context.secret_namespaces)
         self._settings = MeshSettings(context.kube, context.config.namespace)
+        self._nginx = Informer(context.kube, CONFIG_MAP, ConfigMap, NGINX_SELECTORS)
         self._writer = StatusWriter(context.kube, self._custom.served)
         self._analyzer = Analyzer(context, self._wake)
         self._ledger = Ledger()
@@ -133,6 +135,9 @@ class _Follower:
             self._retry_conflicts,
         ):
             self._nursery.start_soon(task)
+        if "ingress" in self._context.config.apis:
+            self._nursery.start_soon(self._nginx.run)
+            await self._nginx.synced.wait()  # an adopted Ingress must not be stored without its restrictions
         with trio.move_on_after(FIRST_LISTS_S):
             await self._custom.synced.wait()
         await self._settings.informer.synced.wait()
@@ -141,6 +146,7 @@ class _Follower:
             self._context.grants.listening(note),
             self._context.accounts.listening(note),
             self._settings.informer.listening(note),
+            self._nginx.listening(note),
             self._context.services.listening(note_service),
         ):
             while True:
@@ -214,7 +220,7 @@ class _Follower:
     async def _pass(self) -> None:
         context, began_at = self._context, trio.current_time()
         resources = {**{name: {} for name in self._ignored}, **self._custom.known()}
-        cluster = context.cluster(resources)
+        cluster = context.cluster(resources)._replace(nginx_config_maps=self._nginx.objects)
         own = GatewayObjects(cluster)
         wanted = select(cluster, own, partial(self._isolating, "translating it"))
         context.backends.replace(own.backends())

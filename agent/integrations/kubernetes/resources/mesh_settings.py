@@ -8,9 +8,9 @@ from agent.common.definitions.owned import read_owned
 from agent.common.definitions.resources import parsed_documents
 from agent.integrations.kubernetes.client import KubeClient
 from agent.integrations.kubernetes.informer import Informer
-from agent.integrations.kubernetes.installation.stored import ConfigMap
 from mesh.errors import ConfigError, MeshError, Refused
 from mesh.kubernetes.kinds import CONFIG_MAP, Json, Key
+from mesh.kubernetes.objects import ConfigMap
 from mesh.kubernetes.resources.cluster import Origin
 from mesh.kubernetes.resources.mesh_settings import KEY, NAME, wanted_settings
 from mesh.kubernetes.resources.validation import Reader, Verdict, Write, lifting_verdict

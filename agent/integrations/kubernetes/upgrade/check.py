@@ -14,10 +14,10 @@ import trio
 
 from agent.integrations.kubernetes.client import KubeClient
 from agent.integrations.kubernetes.informer import Informer
-from agent.integrations.kubernetes.installation.stored import ConfigMap, write_config_map
+from agent.integrations.kubernetes.installation.stored import write_config_map
 from agent.integrations.kubernetes.upgrade.agents import read_agents
 from agent.integrations.kubernetes.upgrade.defaults import changed_defaults
-from agent.integrations.kubernetes.upgrade.gateways import changed_gateways
+from agent.integrations.kubernetes.upgrade.gateways import changed_gateways, disabled_ingresses
 from agent.integrations.kubernetes.upgrade.objects import read_gateways, read_objects
 from agent.integrations.kubernetes.upgrade.old_pods import PodWithImages, old_pods
 from agent.integrations.kubernetes.upgrade.policies import closed_webhooks, namespace_intentions
@@ -29,7 +29,7 @@ from mesh.kubernetes.controller_config import UpgradeConfig
 from mesh.kubernetes.gateways.rendering import DEPLOYMENT
 from mesh.kubernetes.installation import CHECKED_KEY, RECORD
 from mesh.kubernetes.kinds import CONFIG_MAP, POD, Key
-from mesh.kubernetes.objects import Object
+from mesh.kubernetes.objects import ConfigMap, Object
 
 REPORT: Final = "mesh-upgrade-check"  # a ConfigMap with the list, because the hook's log is deleted with its Job
 _REPORT_BYTES_MAX: Final = 900 << 10
@@ -118,6 +118,7 @@ async def _changes(
     changes += changed_gateways(await read_gateways(kube, after))
     objects, switches = await read_objects(kube, config, pods), turned_on(record, before, after)
     changes += (*changed_defaults(objects, switches), *namespace_intentions(objects))
+    changes += disabled_ingresses(objects.cluster)
     was_open = after.open_api_server_ports and "openApiServerPorts" not in switches
     return changes, [*closed_webhooks(objects)] if was_open else []
 

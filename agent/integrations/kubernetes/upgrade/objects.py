@@ -7,18 +7,19 @@ import msgspec
 from agent.integrations.kubernetes.client import KubeClient
 from agent.integrations.kubernetes.context import registration_informers
 from agent.integrations.kubernetes.informer import Informer
-from agent.integrations.kubernetes.installation.stored import ConfigMap
 from agent.integrations.kubernetes.resources.custom import read_resources
 from agent.integrations.kubernetes.resources.mesh_settings import MeshSettings
 from mesh.kubernetes.controller_config import ControllerConfig, UpgradeConfig
 from mesh.kubernetes.enrollment.canaries import CANARY
 from mesh.kubernetes.enrollment.index import WorkloadIndex
 from mesh.kubernetes.kinds import CONFIG_MAP, NAMESPACE, NODE, SERVICE
-from mesh.kubernetes.objects import Object, Pod, Service
+from mesh.kubernetes.objects import ConfigMap, Object, Pod, Service
 from mesh.kubernetes.outsiders.api_server import ApiCalls, api_calls
 from mesh.kubernetes.resources.cluster import Cluster
 from mesh.kubernetes.resources.gateway_api import GatewayObjects
 from mesh.kubernetes.resources.grants import ROLE, ROLE_BINDING, Grant
+from mesh.kubernetes.resources.ingress import IngressObjects
+from mesh.kubernetes.resources.ingress_nginx import NGINX_SELECTORS
 from mesh.kubernetes.resources.kinds import WATCHED, Resource
 from mesh.kubernetes.resources.selection import select
 from mesh.kubernetes.resources.wanted import Wanted
@@ -62,6 +63,10 @@ async def read_objects(kube: KubeClient, upgrade: UpgradeConfig, pods: Sequence[
         serves_ingress="ingress" in config.apis,
         shares_istio_egress=config.gateways.shares_istio_egress,
     )
+    if IngressObjects(cluster).has_adopted:
+        cluster = cluster._replace(
+            nginx_config_maps=await Informer(kube, CONFIG_MAP, ConfigMap, NGINX_SELECTORS).read()
+        )
     settings = MeshSettings(kube, config.namespace)
     await settings.informer.read()
     registrations = [(informer.kind, await informer.read()) for informer in registration_informers(kube)]

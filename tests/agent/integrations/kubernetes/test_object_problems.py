@@ -63,8 +63,8 @@ class Cluster:
         (folder / "tls.key").write_bytes(KEY)
 
     @asynccontextmanager
-    async def controller(self):
-        context = context_of(self._config, self.server, self._routes, self.delays)
+    async def controller(self, **settings):
+        context = context_of(msgspec.structs.replace(self._config, **settings), self.server, self._routes, self.delays)
         self._validator = Validator(context)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(context.watch_writes)
@@ -446,3 +446,21 @@ async def test_a_thousand_routes_get_each_status_and_event_once_in_ten_minutes_a
     assert len({event["involvedObject"]["uid"] for event in cluster.server.events()}) == 1000
     assert len(cluster.server.writes) == 1000 + len(cluster.server.events())
     assert set(cluster.server.writes.values()) == {1}
+
+
+async def test_an_adopted_ingress_follows_the_restrictions_of_ingress_nginx(cluster, simulated_clock):
+    def disabled():
+        return [message for reason, message in cluster.events() if reason == "RoutesDisabled"]
+
+    metadata = {"name": "mesh", "annotations": {"mesh/adopt-classes": "nginx"}}
+    own = {"metadata": metadata, "spec": {"controller": "mesh/gateway-controller"}}
+    spec = {"ingressClassName": "nginx", "defaultBackend": {"service": {"name": "web", "port": {"number": 80}}}}
+    cluster.server.put("ingressclasses.networking.k8s.io", own)
+    cluster.server.put("ingresses.networking.k8s.io", {"metadata": {"name": "web", "namespace": "shop"}, "spec": spec})
+    async with cluster.controller(apis=("ingress",)):
+        await trio.sleep(15)
+        assert not disabled()
+        settings = {"metadata": {"name": "controller", "namespace": "nginx"}, "data": {"block-cidrs": "192.0.2.0/24"}}
+        cluster.server.put("configmaps", settings)
+        await trio.sleep(15)
+    assert ["block-cidrs (ConfigMap nginx/controller)" in message for message in disabled()] == [True]

@@ -6,12 +6,13 @@ import msgspec
 import pytest
 
 from agent.common.definitions.owned import read_owned
+from agent.integrations.kubernetes.upgrade.gateways import disabled_ingresses
 from mesh.gateways.gateway_api.references import References
 from mesh.gateways.ingress.sites import Ingress
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.gateways.exposure import Exposure
 from mesh.kubernetes.kinds import Key
-from mesh.kubernetes.objects import Metadata, Object, Service, ServiceSpec
+from mesh.kubernetes.objects import ConfigMap, Metadata, Object, Service, ServiceSpec
 from mesh.kubernetes.resources.cluster import Origin
 from mesh.kubernetes.resources.conditions import Report
 from mesh.kubernetes.resources.credentials import credentials_in
@@ -81,6 +82,36 @@ def test_only_the_ingresses_of_own_and_adopted_classes_are_stored(objects, is_se
     assert not any(map(faults_of, found.values()))
     assert not is_served or found["web"]["spec"]["ingressClassName"] == "mesh"
     assert GatewayObjects(cluster(*objects)).backends() == ({Key("shop", "api")} if is_served else set())
+
+
+AUTH, RANGES = {"global-auth-url": "http://login/"}, {"whitelist-source-range": "10.0.0.0/8"}
+REPLACING = ingress_class("mesh", {"mesh/adopt-classes": "nginx", "mesh/replaced-settings": "global-auth-url"})
+CHALLENGE = {"path": "/.well-known/acme-challenge/token", "pathType": "Exact", "backend": API}
+
+
+@pytest.mark.parametrize(
+    ("objects", "data", "missing"),
+    [
+        ((ADOPTING, FOREIGN, ingress("nginx")), AUTH, "global-auth-url"),
+        ((ADOPTING, ingress("old")), RANGES, "whitelist-source-range"),
+        ((ADOPTING, ingress("old")), {"enable-modsecurity": "false", "use-gzip": "true"}, ""),
+        ((ADOPTING, ingress("mesh")), AUTH, ""),
+        ((ADOPTING, ingress_class("old", controller="traefik.io/ingress-controller"), ingress("old")), AUTH, ""),
+        ((ADOPTING, ingress("old", {f"{NGINX}enable-global-auth": "false"})), AUTH, ""),
+        ((ADOPTING, ingress("old", {f"{NGINX}allowlist-source-range": "10.1.0.0/16"})), RANGES, ""),
+        ((ADOPTING, ingress("old", {"ingress.mesh/missing-policy": ""})), AUTH, "global-auth-url"),
+        ((ADOPTING, ingress("old", defaultBackend=None, rules=[{"http": {"paths": [CHALLENGE]}}])), AUTH, ""),
+        ((REPLACING, ingress("nginx")), AUTH, ""),
+        ((REPLACING, ingress("nginx")), AUTH | RANGES, "whitelist-source-range"),
+    ],
+)
+def test_an_adopted_ingress_is_disabled_without_the_global_restrictions_of_ingress_nginx(objects, data, missing):
+    settings = ConfigMap(metadata=Metadata(name="controller", namespace="nginx"), data=data)
+    found = cluster(*objects)._replace(nginx_config_maps={settings.key: settings})
+    entry, _notes = read_owned(wanted_in(found)[-1].candidates[0].manifest, ConfigEntry("resource", "Ingress/shop/web"))
+    messages = [fault.message for fault in Ingress(document_of(entry), {}, References()).disabled]
+    messages += (change.text for change in disabled_ingresses(found))
+    assert [f"'s {missing} (ConfigMap nginx/controller)" in text for text in messages] == [True, True] * bool(missing)
 
 
 def test_a_class_names_a_gateway_in_the_namespace_of_mesh_unless_it_has_parameters():
