@@ -174,6 +174,17 @@ def test_without_a_sidecar_a_routed_port_is_direct_unless_it_needs_tls(family):
             own.connect(address, 80)
 
 
+def test_a_suspended_redirection_opens_no_port_with_a_deny_or_with_tls_origination():
+    with hosts(2) as (own, other), other.listen("::", 80), other.listen("::", 81), other.listen("::", 82):
+        routed = RoutedPorts(encrypted=(82,), others=(80, 81))
+        load(own, rules("redirect", egress_ports=(81,), routed_ports=routed))
+        own.connect(other.address, 80).close()
+        for address in (other.address, other.address_v6):
+            for port in (81, 82):
+                with pytest.raises(ConnectionRefusedError):
+                    own.connect(address, port)
+
+
 def test_without_a_sidecar_tls_for_fixed_addresses_blocks_no_other_host():
     with hosts(2) as (own, other), other.listen("::", 80):
         for listed, unrelated in ((other.address, other.address_v6), (other.address_v6, other.address)):
