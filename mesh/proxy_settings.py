@@ -387,6 +387,10 @@ class ProxySettings:
         _FLAG, False, "Set by the agent: containers in those networks may call it",
         restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
     )
+    isolated_interfaces = Setting(
+        _INTERFACES, (), "Set by the agent: its addresses in networks without Docker's `icc`",
+        restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,
+    )
     lacks_packet_rewriting = Setting(
         _FLAG, False, "Set by the agent: a container's rules cannot preserve source IPs",
         restricts=False, proxies="sidecars", is_strict=True, is_registration_only=True,

@@ -77,6 +77,7 @@ _SOURCES: Final[tuple[Callable[[StoredCluster], Iterable[Change]], ...]] = (
     unmeshed.plaintext_calls,
     workloads.address_filters,
     workloads.early_workloads,
+    workloads.isolated_neighbours,
     workloads.loopback_units,
     workloads.separate_registrations,
 )

@@ -5,10 +5,13 @@ They happen when each host is upgraded. Stopped workloads are not in the catalog
 
 from collections.abc import Iterator
 from functools import partial
+from itertools import chain
 
 from agent.upgrade.change import Change
 from agent.upgrade.cluster import StoredCluster, service_of
+from mesh.model.catalog import Service
 from mesh.model.host_workloads import KIND_KEY, LISTED_AS_KEY, NAME_KEY, UNIT_ADDRESS
+from mesh.model.neighbours import host_intentions
 from mesh.names import fold
 from mesh.proxy_settings import ProxySettings
 from mesh.proxyconfig.external import egress_of
@@ -35,6 +38,20 @@ def early_workloads(cluster: StoredCluster) -> Iterator[Change]:
         if proxy.network_namespace and cluster.mesh_wide.get(_SOURCE_IP) is True:
             text = f"its containers no longer inherit {_SOURCE_IP}, so their callers appear to be local"
             yield Change(kind="setting", subject=name, text=text, fix="give them the label mesh.source-ip=caller")
+
+
+def isolated_neighbours(cluster: StoredCluster) -> Iterator[Change]:
+    """Yield an entry if shared networks allow any calls. The catalog does not show a network's options."""
+    hosts: dict[str, list[Service]] = {}
+    for instance in chain(*cluster.instances.values()):
+        hosts.setdefault(instance.host.node.node, []).append(instance.sidecar)
+    if any(rule.action == "allow" for sidecars in hosts.values() for rule in host_intentions(sidecars, ())):
+        yield Change(
+            kind="unknown",
+            subject="Compose neighbours without icc",
+            text="if Docker has icc=false for all networks that two containers share, their calls begin to be denied",
+            fix="create intentions for such calls; `docker network inspect` shows the option enable_icc",
+        )
 
 
 def address_filters(cluster: StoredCluster) -> Iterator[Change]:

@@ -117,6 +117,7 @@ class WorkloadSpec(
     optional_ports: bool = False
     interfaces: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
     admits_neighbours: bool = False
+    isolated_interfaces: Annotated[tuple[str, ...], Meta(max_length=64)] = ()
     has_ipv6: bool = False
     egress_hosts: Annotated[tuple[str, ...], Meta(max_length=128)] = ()
     egress_mode: EgressMode | None = None

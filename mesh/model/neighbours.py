@@ -8,7 +8,7 @@ import re
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import lru_cache
 from ipaddress import ip_address, ip_interface
-from typing import Final
+from typing import Final, Literal
 
 import msgspec
 from msgspec.structs import replace
@@ -44,6 +44,15 @@ def shared_addresses(own: tuple[str, ...], other: tuple[str, ...]) -> tuple[str,
 
 def subnets_of(interfaces: Iterable[str]) -> set[str]:
     return set(map(_subnet, interfaces))
+
+
+def interfaces_in(interfaces: Iterable[str], subnets: Collection[str]) -> tuple[str, ...]:
+    return tuple(interface for interface in interfaces if _subnet(interface) in subnets)
+
+
+def are_isolated(own: Iterable[str], isolated: Collection[str], other: Iterable[str]) -> bool:
+    """Return whether a container reaches the `other` interfaces only through those of its own that are `isolated`."""
+    return bool(isolated) and set(interfaces_in(own, subnets_of(other))) <= set(isolated)
 
 
 def subnet_at(interfaces: tuple[str, ...], address: str) -> str:
@@ -141,20 +150,30 @@ def neighbour_intentions(
 ) -> tuple[Intention, ...]:
     """Return the intentions for a container's neighbours. An allow admits only callers on the container's host.
 
+    A neighbour is denied if the container admits none, or if Docker isolates the two in all their shared networks.
     Any stored one that matches takes the place of an allow. A deny yields only to those for the container's service.
     """
     if not neighbours:
         return ()
-    destination, admits = service_behind(sidecar), sidecar.proxy_settings.admit_neighbours
+    destination, settings = service_behind(sidecar), sidecar.proxy_settings
+    own, isolated = settings.container_interfaces, settings.isolated_interfaces
+    admitted = {
+        service_behind(one.sidecar)
+        for one in (neighbours if settings.admit_neighbours else ())
+        if not (isolated and are_isolated(own, isolated, one.sidecar.proxy_settings.container_interfaces))
+    }
     matching = [one for one in stored if fold(one.destination) in (destination, WILDCARD)]
-    decided = {fold(one.source) for one in matching if admits or one.destination != WILDCARD}
-    sources = () if WILDCARD in decided else {service_behind(one.sidecar) for one in neighbours} - decided
+    matched = {fold(one.source) for one in matching}
+    named = {fold(one.source) for one in matching if one.destination != WILDCARD}
+    actions: dict[str, Literal["allow", "deny"]] = {
+        source: "allow" if source in admitted else "deny"
+        for source in {service_behind(one.sidecar) for one in neighbours}
+        if (matched if source in admitted else named).isdisjoint((source, WILDCARD))
+    }
     token = next((one.asked_token for one in matching if one.destination != WILDCARD), None)
     return tuple(
-        Intention(
-            source, destination, "allow" if admits else "deny", description=_DESCRIPTION, meta={IMPLIED_KEY: "network"}
-        ).asking(token)
-        for source in sorted(sources)
+        Intention(source, destination, action, description=_DESCRIPTION, meta={IMPLIED_KEY: "network"}).asking(token)
+        for source, action in sorted(actions.items())
     )
 
 

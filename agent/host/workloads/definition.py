@@ -56,6 +56,8 @@ def workload_definition(
     if spec.interfaces:
         config[ProxySettings.container_interfaces.key] = list(spec.interfaces)
         config[ProxySettings.admit_neighbours.key] = spec.admits_neighbours
+    if spec.isolated_interfaces:
+        config[ProxySettings.isolated_interfaces.key] = list(spec.isolated_interfaces)
     if spec.has_ipv6 or any(":" in one for one in spec.interfaces):
         config[ProxySettings.container_ipv6.key] = True
     if spec.dns:

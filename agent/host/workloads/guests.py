@@ -8,6 +8,7 @@ from agent.host.sidecars import SidecarManager
 from agent.host.sidecars.registered import calls_of, intentions_of
 from agent.host.workloads.prediction import would_enforce_egress
 from mesh.model.host_workloads import GuestAccess, WorkloadSpec
+from mesh.model.neighbours import are_isolated
 from mesh.model.query import ReadOptions
 from mesh.proxyconfig.guests import admits_guest
 from mesh.traffic.external_hosts import is_host_name
@@ -24,7 +25,9 @@ async def guest_access(
         config = sidecars.accepted.get(workload_id + SIDECAR_SUFFIX)
         stored = sidecars.cached_intentions(intentions_of(callee.service))
         if config is not None and stored is not None:
-            by_network = callee.admits_neighbours if callee.interfaces and guest.interfaces else None
+            is_isolated = are_isolated(callee.interfaces, callee.isolated_interfaces, guest.interfaces)
+            admits = callee.admits_neighbours and not is_isolated
+            by_network = admits if callee.interfaces and guest.interfaces else None
             callees[workload_id] = config.inbound is not None and admits_guest(
                 config.inbound, guest.service, stored, by_network=by_network
             )

@@ -178,9 +178,24 @@ class _NetworkSettings(msgspec.Struct, frozen=True, kw_only=True, rename="pascal
         return tuple(sorted(f"{address}/{length}" for address, length in pairs if address and length))
 
 
+class _Pool(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    subnet: str = ""
+
+
+class _Ipam(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
+    config: list[_Pool] | None = None
+
+
 class _Network(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     name: str
     labels: dict[str, str] | None = None
+    options: dict[str, str] | None = None
+    ipam: _Ipam = msgspec.field(name="IPAM", default=_Ipam())
+
+    @property
+    def is_isolated(self) -> bool:
+        """True if `icc` is off. The default bridge has the daemon's setting as this option."""
+        return (self.options or {}).get("com.docker.network.bridge.enable_icc", "").lower() in ("false", "f", "0")
 
 
 class _Storage(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -460,6 +475,12 @@ class Engine:
         """Return the networks that Compose has created for a project."""
         networks = decode(await self._call("GET", "/networks"), list[_Network])
         return {network.name for network in networks if (network.labels or {}).get(COMPOSE_PROJECT) == project}
+
+    async def isolated_subnets(self) -> tuple[str, ...]:
+        """Return the subnets of the networks whose containers cannot reach each other."""
+        networks = decode(await self._call("GET", "/networks"), list[_Network])
+        pools = (pool for network in networks if network.is_isolated for pool in network.ipam.config or ())
+        return tuple(sorted(pool.subnet for pool in pools if pool.subnet))
 
     async def any_hosts_file(self) -> Path:
         """Return an argument for `neighbours` that needs no container."""

@@ -21,6 +21,7 @@ RECORDED = {
     ("moved", "calls to v2.rates"),
     ("moved", "calls to v2.taxes"),
     ("setting", "login provider sso"),
+    ("unknown", "Compose neighbours without icc"),
     ("unknown", "quotes on host1"),
     ("unknown", "scrapes and health checks of rates"),
     ("unknown", "scrapes and health checks of taxes"),

@@ -34,6 +34,19 @@ def test_every_matching_deny_takes_precedence(pair):
     assert ("web", "db") not in pairs(Intention(*pair, "deny"))
 
 
+def test_a_network_without_icc_admits_only_the_neighbours_that_share_another():
+    config = {"container_interfaces": ["10.1.0.2/16", "10.2.0.2/16"], "isolated_interfaces": ["10.1.0.2/16"]}
+    callee = proxy_of("db", config=config | {"admit_neighbours": True})
+    host = [callee, container("web", "10.1.0.3/16", "10.2.0.3/16"), container("other", "10.1.0.4/16")]
+
+    def actions(*stored):
+        return {one.source: one.action for one in host_intentions(host, stored) if one.destination == "db"}
+
+    assert actions() == {"web": "allow", "other": "deny"}
+    assert actions(Intention("*", "*")) == {"other": "deny"}
+    assert actions(Intention("other", "db")) == {"web": "allow"}
+
+
 def test_neighbours_need_the_jwt_of_the_destination():
     token = {"Providers": [{"Name": "okta"}]}
     implied = host_intentions(HOST, [Intention("edge", "db").asking(token)])

@@ -6,8 +6,9 @@ from contextlib import asynccontextmanager
 import pytest
 import trio
 
-from agent.integrations.workloads.engine import Engine, Podman, RuntimeState, Summary
+from agent.integrations.workloads.engine import Config, Details, Engine, Podman, RuntimeState, Summary
 from agent.integrations.workloads.hosts_file import write_hosts
+from agent.integrations.workloads.isolated_networks import isolation_at_start
 from mesh.errors import NotFound
 from mesh.proxyconfig.plain_names import NameAddresses, name_address
 from mesh.workloads.container_life import Seen
@@ -59,6 +60,20 @@ async def test_a_container_is_compared_with_a_time_in_the_second_of_its_creation
         times = (99.9, 100.4, 100.6, 101.0)
         assert [await engine.was_created_before(web, time_s) for time_s in times] == [False, False, True, True]
         assert not await engine.was_created_before(gone, 100.6)
+
+
+async def test_networks_without_icc_are_known_at_a_first_start_and_before_the_api_opens(tmp_path):
+    def network(number, icc):
+        options = None if icc is None else {"com.docker.network.bridge.enable_icc": icc}
+        return {"Name": str(number), "Options": options, "IPAM": {"Config": [{"Subnet": f"10.{number}.0.0/16"}]}}
+
+    responses = {"/networks": [network(*pair) for pair in enumerate(("false", "true", None, "0"))]}
+    async with serving(tmp_path, responses) as engine:
+        engine.name = "Docker"
+        for is_restart in (False, True):
+            details = Details(name="web", config=Config(), has_been_started_before=is_restart)
+            assert await isolation_at_start(engine, details, tmp_path / "subnets") == ("10.0.0.0/16", "10.3.0.0/16")
+            responses["/networks"] = []
 
 
 async def cache_is_in_mesh(engine, hosts_file):
