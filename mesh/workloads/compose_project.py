@@ -10,7 +10,6 @@ from mesh.errors import ConfigError
 from mesh.workloads.labels import (
     COMPOSE_PROJECT,
     COMPOSE_SERVICE,
-    NEIGHBOURS,
     OPEN_PORTS,
     RUNTIME,
     SERVICE,
@@ -88,8 +87,6 @@ def project_warnings(project: Project, joining: dict[str, Labels]) -> Iterator[s
         settings = network or {}
         if settings.get("external") or settings.get("driver", "bridge") != "bridge":
             yield f"callers in the network {name} that are outside the mesh reach only published ports; {fix}"
-        if settings.get("driver_opts", {}).get("com.docker.network.bridge.enable_icc") == "false":
-            yield f"Mesh ignores enable_icc of the network {name}; give its services the label {NEIGHBOURS}=false"
 
 
 def _has_fixed_ipv6(service: dict[str, Any]) -> bool:

@@ -16,6 +16,7 @@ import trio
 from agent.integrations.workloads.container_names import ContainerNames
 from agent.integrations.workloads.egress import WorkloadEgress
 from agent.integrations.workloads.engine import UNSTOPPED_FILE, Bundle, Config, Details, Engine, RuntimeState, decode
+from agent.integrations.workloads.isolated_networks import isolation_at_start
 from agent.integrations.workloads.resolvers import (
     HOSTS_MAX,
     container_dns,
@@ -33,6 +34,7 @@ from mesh.errors import MeshError
 from mesh.model.catalog import VIRTUAL_NETWORK
 from mesh.model.discovered import Address, address_digest
 from mesh.model.host_workloads import PROJECT_KEY, SOURCE_IP_HINT, Health, WorkloadSpec, WorkloadStatus
+from mesh.model.neighbours import interfaces_in
 from mesh.model.ports import PORTS_MAX
 from mesh.redirection import OUTBOUND_PORT
 from mesh.source_ip import NO_REWRITING
@@ -100,6 +102,7 @@ class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's 
     crashes: CrashLoop = CrashLoop()
     captured: tuple[Address, ...] = ()
     late: LateStart | None = None
+    isolated_subnets: tuple[str, ...] = ()  # of all the engine's networks without `icc`
     # Only PREVIOUS reads these two, after a rollback. Without them it would open UDP ports and change source addresses.
     closes_udp: bool = True
     is_earlier_service: bool = False
@@ -146,6 +149,8 @@ async def new_record(
         virtual_network=virtual_network,
         crashes=_count_crashes(bundle.hosts_file().with_name(_CRASHES_FILE), details),
     )
+    if record.labels.admits_neighbours:
+        record.isolated_subnets = await isolation_at_start(engine, details)
     record.outbound_port = sidecar_port(record.labels)
     record.upstream_dns = _upstream_dns(Path(bundle.source_of("/etc/resolv.conf")), details)
     record.dns = container_dns(
@@ -399,6 +404,7 @@ class Container:
             listening_ports=tuple(sorted(listening))[:PORTS_MAX] if declares_no_port else (),
             interfaces=record.interfaces,
             admits_neighbours=labels.admits_neighbours,
+            isolated_interfaces=interfaces_in(record.interfaces, record.isolated_subnets),
             outbound_port=record.outbound_port,
             has_ipv6=any(":" in one for one in self.network.addresses()),
             egress_hosts=labels.egress,

@@ -12,6 +12,7 @@ from agent.integrations.workloads.connectivity import Connectivity
 from agent.integrations.workloads.container import CANNOT_RUN, RECORDS, Container
 from agent.integrations.workloads.container_lives import ContainerLives
 from agent.integrations.workloads.engine import Engine
+from agent.integrations.workloads.isolated_networks import current_isolation
 from agent.system.backoff import Backoff
 from agent.system.files import replace_file
 from mesh.errors import MeshError
@@ -99,6 +100,8 @@ class ContainerMonitor:
         while True:
             container.changed = trio.Event()
             try:
+                if record.labels.admits_neighbours:
+                    record.isolated_subnets = await current_isolation(engine)
                 container.update(await engine.inspect(record.id))
                 self.publish(container)
             except MeshError, OSError:
