@@ -253,6 +253,7 @@ def _add_unit(name: str, given: str, callers: Sequence[str], *, asks: bool, dry_
         lines = [units.outcome(api, unit, definition, [one.id for one in running])]
         lines += (_call_outcome(api, name, *call, exists=call[0] not in absent) for call in calls.items())
         lines += (f"Warning: {text}." for text in units.registration_advice(api, name, running))
+        lines += units.mount_advice(unit, definition)
         lines += units.names_advice(unit, definition, running)
         click.echo("\n".join(lines))
 

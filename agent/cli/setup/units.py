@@ -97,6 +97,17 @@ def names_advice(unit: str, definition: UnitDefinition, running: Sequence[UnitSt
     return [f"To let it call services by name, run: systemctl restart {stale}"] if stale else []
 
 
+def mount_advice(unit: str, definition: UnitDefinition) -> list[str]:
+    """Return a line if the hosts file, which Mesh adds by itself, would hide the unit's mounts from the host."""
+    if definition.hosts_mode != "auto" or not _state_of(unit).can_mount_for_host:
+        return []
+    when = "From its next start" if mounts_hosts_file(unit) else "Once it may call a service"
+    return [
+        f"{when}, {unit} has a mount namespace, so other programs cannot see a disk that it mounts. "
+        "If it mounts one for them, repeat this command with -hosts-file=never."
+    ]
+
+
 def units_of(service: str) -> list[str]:
     return [unit for unit, definition in read_definitions().items() if definition.service == service]
 

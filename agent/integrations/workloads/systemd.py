@@ -108,6 +108,13 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pa
         return not settings <= {"", "no"}
 
     @property
+    def can_mount_for_host(self) -> bool:
+        """True if it shares the host's mounts, and has the privilege to add one, or seems to run a FUSE program."""
+        is_root = self.user in ("", "root", "0") and self.dynamic_user != "yes"
+        is_privileged = is_root or "CAP_SYS_ADMIN" in self.ambient_capabilities.upper()
+        return not self.has_own_mounts and (is_privileged or bool(re.search(r"mount|fuse|fs\b", self.exec_start)))
+
+    @property
     def is_active(self) -> bool:
         return self.active_state in ("active", "reloading", "refreshing")
 

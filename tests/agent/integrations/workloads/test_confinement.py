@@ -37,3 +37,17 @@ def test_a_units_hosts_file_gets_the_label_of_the_hosts(tmp_path):
     assert "-hosts-file=never" in copy_selinux_label(hosts, str(own))
     own.touch()
     assert (copy_selinux_label(hosts, str(own)), os.getxattr(own, "security.selinux")) == ("", label)
+
+
+@pytest.mark.parametrize(
+    ("settings", "can_mount"),
+    [
+        ({}, True),
+        ({"private_tmp": "yes"}, False),
+        ({"user": "app"}, False),
+        ({"user": "app", "ambient_capabilities": "cap_sys_admin"}, True),
+        ({"user": "app", "exec_start": "path=/usr/bin/rclone ; argv[]=rclone mount media: /media"}, True),
+    ],
+)
+def test_a_unit_mounts_for_the_host_with_the_privilege_and_without_a_namespace(settings, can_mount):
+    assert UnitState(id="app.service", **settings).can_mount_for_host == can_mount
