@@ -36,7 +36,7 @@ from mesh.resources.istio.sidecar import EgressScope, egress_scope, includes_ser
 from mesh.resources.istio.target_refs import require_targets, target_services
 from mesh.resources.istio.telemetry_metrics import has_default_provider, metric_overrides
 from mesh.resources.istio.topology import topology_of
-from mesh.resources.names import ROOT_NAMESPACE, Labels
+from mesh.resources.names import ROOT_NAMESPACE, Labels, matches_any_name, selects
 from mesh.resources.schema import validate_schema
 from mesh.resources.token_providers import REQUEST_AUTHENTICATION, Authentication, authentication_of
 from mesh.resources.validity import SECURITY_KINDS, check_peer_authentication, check_selector, may_allow_more
@@ -105,6 +105,15 @@ class WorkloadPolicies(msgspec.Struct, frozen=True, dict=True):
         keys = *names, *labels.items(), *(labels.tagged if isinstance(labels, Labels) else ())
         positions = sorted({position for key in keys for position in self._policy_index.get(key, ())})
         return [self.policies[at] for at in positions if self.policies[at].is_for(service, labels)]
+
+    def selects(self, service: str, labels: Mapping[str, str]) -> bool:
+        """Return whether any of the resources applies to an instance."""
+        matching = (settings for wanted, settings in self.workloads if selects(wanted, labels))
+        return (
+            any(not settings.services or matches_any_name(service, labels, settings.services) for settings in matching)
+            or any(authentication.is_for(service, labels) for authentication in self.authentications)
+            or bool(self.policies_for(service, labels))
+        )
 
     @cached_property
     def _policy_index(self) -> dict[object, list[int]]:

@@ -15,7 +15,8 @@ from agent.common.rpc.calls import Part, Principal, ReadResponse, encode_read_re
 from agent.system.shared_work import Expiring, SharedWork
 from agent.system.slices import in_a_slice, run_sliced
 from mesh.errors import LimitExceeded, NotFound, ProtocolError
-from mesh.model.query import IndexedResult, ReadMeta, ReadQuery, result_codec
+from mesh.model.config_entry import ConfigEntry
+from mesh.model.query import IndexedResult, ListConfigEntries, ReadMeta, ReadQuery, result_codec
 from mesh.model.slices import Sliced, batches, fits_one_step
 from mesh.model.transaction import ResultRow, TransactionAnswer
 from mesh.wire import Codec, encode
@@ -114,6 +115,7 @@ class ResultReceiver:
 
     def __init__(self) -> None:
         self._values: SharedWork[Any] = SharedWork()
+        self._entries: dict[str, dict[str, ConfigEntry]] = {}  # the last listed ones, by kind and name
 
     async def read[QueryResultT](
         self, query: ReadQuery[QueryResultT], speaker: Principal, send: Callable[[Part], Awaitable[bytes]]
@@ -125,15 +127,25 @@ class ResultReceiver:
         for _ in range(ATTEMPTS_MAX):
             first = _RESPONSES.decode(await send(Part()))
             if first.rest is None and len(first.value) <= _INLINE_BYTES_MAX:
-                return IndexedResult(result_codec(query).decode(first.value), first.meta)
+                return IndexedResult(self._reused(query, result_codec(query).decode(first.value)), first.meta)
             try:
-                return IndexedResult(await self._shared_transfer(query, speaker, first, send), first.meta)
+                value = await self._shared_transfer(query, speaker, first, send)
+                return IndexedResult(self._reused(query, value), first.meta)
             except NotFound:
                 continue
         raise LimitExceeded(
             f"the transfer of a large result was interrupted {ATTEMPTS_MAX} times, because the servers changed or "
             "hold too many large results; try again later"
         )
+
+    def _reused(self, query: ReadQuery[object], value: Any) -> Any:  # noqa: ANN401
+        """Return a result with the former object for each unchanged config entry, since that caches its translation."""
+        if not isinstance(query, ListConfigEntries) or not (value or query.kind in self._entries):
+            return value
+        former = self._entries.get(query.kind, {})
+        rows = tuple(former[entry.name] if former.get(entry.name) == entry else entry for entry in value)
+        self._entries[query.kind] = {entry.name: entry for entry in rows}
+        return rows
 
     def _shared_transfer(
         self,

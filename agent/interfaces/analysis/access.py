@@ -13,7 +13,7 @@ from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, stored_entries
 from agent.interfaces.analysis.checks.intentions import read_bypasses
 from agent.interfaces.analysis.dry_run import Proposal, Rules, state_after
-from agent.interfaces.analysis.located import Located
+from agent.interfaces.analysis.located import Located, shared_compiler
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.owners import name_of
 from mesh.authz.bypasses import Bypass
@@ -22,7 +22,6 @@ from mesh.authz.dry_run import outcome_of
 from mesh.authz.edges import Edge
 from mesh.authz.expectations import Expectation, Sidecars, violations
 from mesh.authz.verdict import Verdict
-from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import InvalidRequest
 from mesh.model.config_entry import CLUSTER_DEFAULTS
 from mesh.model.intention import IMPLIED_KEY
@@ -33,8 +32,6 @@ from mesh.names import fold
 from mesh.resources.names import is_external_host
 
 Cell = Literal["allow", "deny", "audit", "depends", "unenforced", "unknown"]
-
-_compiler = ConfigCompiler()  # shared, because the web UI repeats its request
 
 
 class Access(msgspec.Struct, frozen=True, kw_only=True):
@@ -103,7 +100,7 @@ async def read_access(
     names_policies = rights.actual.allows("mesh", "read")
 
     def compute() -> Access:
-        config = _compiler.compile(wanted, located.homes)
+        config = shared_compiler.compile(wanted, located.homes)
         rules = Rules(config, intentions, located=located, default_allow=default_allow, names_policies=names_policies)
         implied, hosts = [rule for rule in intentions if IMPLIED_KEY in rule.meta], dict[str, set[str]]()
         for node in nodes:

@@ -8,10 +8,9 @@ from msgspec.structs import replace
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, proposed_entries, stored_entries, uncovered_entries
-from agent.interfaces.analysis.located import Located
+from agent.interfaces.analysis.located import Located, shared_compiler
 from mesh.authz.policy_rules import Callers
 from mesh.authz.principals import Principal
-from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import MESH_WIDE_KEYS, EffectiveConfig, changes
 from mesh.errors import ConfigError
 from mesh.model.claims import describe_claim
@@ -53,12 +52,11 @@ async def traffic_changes(
     wanted = {key: entry for key, entry in stored.items() if key not in gone} | await uncovered_entries(backend, gone)
     wanted |= proposed_entries(proposed, stored)
     located = Located(backend)
-    compiler = ConfigCompiler()
-    config = await offload(wanted, partial(compiler.compile, wanted))
+    config = await offload(wanted, partial(shared_compiler.compile, wanted))
     await located.read_named(service for one in config.translations.values() for service in one.services)
 
     def compare() -> tuple[TrafficChange, ...]:
-        before, after = (compiler.compile(entries, located.homes) for entries in (stored, wanted))
+        before, after = (shared_compiler.compile(entries, located.homes) for entries in (stored, wanted))
         return tuple(_changes(before, after, datacenter))
 
     return await offload(wanted, compare)

@@ -12,6 +12,7 @@ from agent.cluster.state.chain_check import offload, stored_entries
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
 from agent.common.http.messages import ApiRequest
 from agent.common.rpc.calls import EdgesGatherCall, ListPairsCall
+from agent.interfaces.analysis.affected import affected_by
 from agent.interfaces.analysis.cut_egress import egress_warnings
 from agent.interfaces.analysis.dry_run import Proposal, dry_run, entries_after
 from agent.interfaces.analysis.located import Located
@@ -19,10 +20,8 @@ from agent.interfaces.analysis.stored_pairs import read_pairs
 from mesh.effective.lifted_restrictions import is_mesh_wide, lifted_restrictions
 from mesh.errors import MeshError
 from mesh.findings.finding import list_names
-from mesh.model.intention import WILDCARD
 from mesh.model.pairs import DAY_S
 from mesh.model.query import ListIntentions, ReadOptions
-from mesh.names import fold
 from mesh.traffic_metrics.egress import with_stored
 from mesh.traffic_metrics.report import MetricsRequest
 
@@ -102,14 +101,16 @@ class CutCalls:
 
     async def _evaluate(self, request: ApiRequest, proposal: Proposal) -> list[str]:
         backend, gathered = self._backend, None
-        affected = set[str]() if WILDCARD in proposal.affected else set(map(fold, proposal.affected))
+        affected = await affected_by(backend, proposal)
+        if affected.is_none:
+            return []
         with trio.move_on_after(_GATHER_S_MAX) as gathering:
             if len(self._members()) <= _AGENTS_MAX:
                 gathered = await backend.on_behalf(request.token).ask(EdgesGatherCall(_SINCE_S))
         active = (listener for listener in (gathered.listeners if gathered else ()) if listener.edges)
-        listeners = [listener for listener in active if not affected or fold(listener.service) in affected]
-        wanted = ListPairsCall(days=_DAYS, observers=tuple(sorted(affected)))
-        pairs, _ = await read_pairs(backend, request.rights.actual, wanted)
+        listeners = [listener for listener in active if affected.includes(listener.service)]
+        rows, _ = await read_pairs(backend, request.rights.actual, ListPairsCall(days=_DAYS, observers=affected.listed))
+        pairs = [row for row in rows if affected.includes(row[0].observer)]
         found = [_INCOMPLETE] if gathering.cancelled_caught else []
         if not (listeners or pairs):
             return found

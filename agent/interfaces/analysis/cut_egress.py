@@ -3,9 +3,8 @@
 from collections.abc import Iterable, Iterator
 from typing import Final
 
-from agent.interfaces.analysis.located import Located
+from agent.interfaces.analysis.located import Located, shared_compiler
 from agent.system.net.addresses import join_address
-from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.workload import MESH_ENTRY
 from mesh.findings.finding import list_names
 from mesh.proxyconfig.external import Egress, egress_of
@@ -20,8 +19,7 @@ _MAY_BE_LISTED: Final = "; that depends on the addresses to which the listed hos
 
 def egress_warnings(calls: Iterable[EgressKey], located: Located, before: Entries, after: Entries) -> Iterator[str]:
     """Yield the warnings about calls that have passed. `located` has the sidecars of their callers."""
-    compiler = ConfigCompiler()
-    configs = [compiler.compile(entries, located.homes) for entries in (before, after)]
+    configs = [shared_compiler.compile(entries, located.homes) for entries in (before, after)]
     by_caller: dict[str, list[EgressKey]] = {}
     for call in calls:
         by_caller.setdefault(call.caller, []).append(call)

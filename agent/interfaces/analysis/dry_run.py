@@ -1,6 +1,6 @@
 """The inputs of a dry run: the settings that each observed service's sidecars have, and would have after a change."""
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from functools import partial
 from typing import NamedTuple
 
@@ -11,8 +11,8 @@ from agent.cluster.state.chain_check import offload, proposed_entries, stored_en
 from agent.interfaces.analysis.admission import InboundSidecar
 from agent.interfaces.analysis.arrivals import deciding_settings, intentions_after
 from agent.interfaces.analysis.cut_egress import EGRESS_KINDS
-from agent.interfaces.analysis.implied_intentions import with_implied
-from agent.interfaces.analysis.located import Located
+from agent.interfaces.analysis.implied_intentions import with_implied_for
+from agent.interfaces.analysis.located import Located, shared_compiler
 from mesh.authz.dry_run import (
     Enforcement,
     EvaluatedEdge,
@@ -22,7 +22,6 @@ from mesh.authz.dry_run import (
     stored_listeners,
 )
 from mesh.authz.edges import Edge, ObservedListener
-from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.effective.workload import MESH_ENTRY
 from mesh.model.catalog import Service
@@ -124,7 +123,7 @@ async def dry_run(
     current: Sequence[Intention],
     proposal: Proposal,
     *,
-    pairs: Iterable[PairRow] = (),
+    pairs: Sequence[PairRow] = (),
     default_allow: bool,
     names_policies: bool,
 ) -> tuple[EvaluatedEdge, ...]:
@@ -134,8 +133,11 @@ async def dry_run(
     no names of authorization policies.
     """
     stored = await stored_entries(backend)
-    proposal, wanted, proposed = await state_after(backend, proposal, stored, current, default_allow=default_allow)
-    current = await with_implied(backend, current)
+    called = {fold(one.service) for one in listeners} | {fold(pair.destination) for pair, _ in pairs if not pair.port}
+    proposal, wanted, proposed = await state_after(
+        backend, proposal, stored, current, default_allow=default_allow, destinations=called
+    )
+    current = await with_implied_for(backend, current, called)
     unaudited = {destination for _, destination in _audited_intentions(current) - _audited_intentions(proposed)}
 
     def is_enforced(service: str) -> bool:
@@ -155,12 +157,11 @@ async def dry_run(
         return sorted(one for one in found if one.namespace == edge.namespace)
 
     def compute() -> tuple[EvaluatedEdge, ...]:
-        compiler = ConfigCompiler()
         rules = partial(Rules, located=located, default_allow=default_allow, names_policies=names_policies)
-        before = rules(compiler.compile(stored, located.homes), current)
-        after = enforced = rules(compiler.compile(wanted, located.homes), proposed)
+        before = rules(shared_compiler.compile(stored, located.homes), current)
+        after = enforced = rules(shared_compiler.compile(wanted, located.homes), proposed)
         if proposal.enforce:
-            config = compiler.compile(_without_audit(wanted), located.homes)
+            config = shared_compiler.compile(_without_audit(wanted), located.homes)
             enforced = rules(config, (replace(one, audit=False) for one in proposed))
 
         def sidecars(listener: ObservedListener) -> list[Transition]:
@@ -196,9 +197,18 @@ async def entries_after(
 
 
 async def state_after(
-    backend: Backend, proposal: Proposal, stored: Entries, current: Sequence[Intention], *, default_allow: bool
+    backend: Backend,
+    proposal: Proposal,
+    stored: Entries,
+    current: Sequence[Intention],
+    *,
+    default_allow: bool,
+    destinations: Collection[str] = (),
 ) -> tuple[Proposal, dict[tuple[str, str], ConfigEntry], Sequence[Intention]]:
-    """Return a proposal with the entries that it uncovers, and all entries and intentions after it."""
+    """Return a proposal with the entries that it uncovers, and all entries and intentions after it.
+
+    With `destinations`, the implied intentions of other services may be missing.
+    """
     proposal, wanted = await entries_after(backend, proposal, stored)
     primarys, current = await _primarys_and_written(backend, proposal, current)
     if not proposal.keeps_labels:
@@ -214,7 +224,7 @@ async def state_after(
     if primarys:
         restricted = partial(under_primary, proposed, primarys, default_allow=default_allow)
         proposed = [*await offload({}, restricted, rows=len(proposed) + len(primarys))]
-    return proposal, wanted, await with_implied(backend, proposed)
+    return proposal, wanted, await with_implied_for(backend, proposed, destinations)
 
 
 async def _primarys_and_written(

@@ -1,6 +1,6 @@
 """The intentions that containers in a shared network imply, from the catalog. See `mesh.model.neighbours`."""
 
-from collections.abc import Iterable, Sequence
+from collections.abc import Collection, Iterable, Sequence
 
 from msgspec.structs import replace
 
@@ -15,6 +15,7 @@ from mesh.model.query import GetNodeServices, ListNodeHealth, ListServiceHealth,
 from mesh.names import fold
 
 _OPTIONS = ReadOptions(consistency="stale")  # the stored intentions may have been read without a leader
+_DESTINATIONS_MAX = 8  # that are read one by one; for more, one read of the whole catalog costs less
 
 
 async def implied_on(nodes: Iterable[NodeHealth | NodeServices], stored: Sequence[Intention]) -> tuple[Intention, ...]:
@@ -45,3 +46,13 @@ async def with_implied(backend: Backend, stored: Sequence[Intention], destinatio
     nodes = [(await backend.read(GetNodeServices(name), _OPTIONS)).value for name in names]
     implied = await implied_on(filter(None, nodes), stored)
     return (*stored, *(one for one in implied if one.destination == fold(destination)))
+
+
+async def with_implied_for(
+    backend: Backend, stored: Sequence[Intention], destinations: Collection[str]
+) -> tuple[Intention, ...]:
+    """Return the stored intentions, and the implied ones for at least these destinations, or else all."""
+    if not 0 < len(destinations) <= _DESTINATIONS_MAX:
+        return await with_implied(backend, stored)
+    found = [await with_implied(backend, stored, name) for name in sorted(destinations)]
+    return (*stored, *(rule for rules in found for rule in rules[len(stored) :]))

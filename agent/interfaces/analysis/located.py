@@ -7,6 +7,7 @@ import trio
 from agent.cluster.state.backend import Backend
 from agent.host.sidecars.inputs import health_of
 from agent.host.sidecars.remote_reads import MESH_GATEWAYS, REMOTE_CLUSTERS
+from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import PermissionDenied
 from mesh.model.acl import AclToken
 from mesh.model.check import ServiceHealth
@@ -18,6 +19,9 @@ from mesh.resources.names import DEFAULT_NAMESPACE, Namespaces, qualified_namesp
 from mesh.traffic.external_hosts import is_external
 
 LOOKED_AT_MAX = 64  # services that one request looks up; on a client, each costs an RPC
+# For all requests that compile with the `homes` of a `Located`, so that each compiles only what has changed. Those that
+# know every namespace have their own compilers: another set of namespaces makes resources translate again.
+shared_compiler = ConfigCompiler()
 
 
 class Located:

@@ -15,9 +15,8 @@ from agent.cluster.state.chain_check import offload, proposed_entries, stored_en
 from agent.common.definitions.resources import Accepted
 from agent.interfaces.analysis.gateway_entry import gateway_views
 from agent.interfaces.analysis.gateway_state import GatewayReader, GatewayState
-from agent.interfaces.analysis.located import LOOKED_AT_MAX, Located
+from agent.interfaces.analysis.located import LOOKED_AT_MAX, Located, shared_compiler
 from agent.interfaces.analysis.path_effects import gateway_effects, sidecar_effects
-from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError
 from mesh.gateways.unserved import is_route
@@ -67,9 +66,9 @@ async def path_notes(
         return {}
     stored = await stored_entries(backend)
     stored |= proposed_entries((accepted.entry for accepted in applied), stored)
-    compiler, located, is_new = ConfigCompiler(), Located(backend), True
+    located, is_new = Located(backend), True
     while is_new:
-        config = await offload(stored, partial(compiler.compile, stored, located.homes))
+        config = await offload(stored, partial(shared_compiler.compile, stored, located.homes))
         translations = {translation.source: translation for translation in config.translations.values()}
         written = {source: _written_kinds(entry, translations.get(source)) for source, entry in entries.items()}
         names = sorted(filter(may_read, {name for kinds in written.values() for name in kinds}))[:LOOKED_AT_MAX]

@@ -1,7 +1,8 @@
 """The sidecars and gateways in the catalog, indexed by label, to find those that a resource selects."""
 
-from collections.abc import Iterator, Mapping, Sequence
-from typing import NamedTuple
+from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import dataclass
+from functools import cached_property, partial
 
 from msgspec.structs import replace
 
@@ -46,14 +47,15 @@ from mesh.traffic.effective import Entries
 MemberTags = Mapping[str, Mapping[str, str]]  # gossip tags by node name
 
 
-class Workload(NamedTuple):
-    """One application port of a sidecar. `protocol` is empty if none is declared."""
+@dataclass(frozen=True, eq=False)
+class Workload:
+    """One application port of a sidecar."""
 
     service: str
     node: str
     labels: Labels
     port: int
-    protocol: str
+    find_protocol: Callable[[], str]
     port_name: str = ""  # set if the sidecar has several ports
     is_never_http: bool = False
     is_gateway: bool = False  # its clients are outside the mesh, so no intention applies to them
@@ -65,6 +67,11 @@ class Workload(NamedTuple):
     is_identity_only: bool = False  # it has the service's name, but serves none of its ports
     deciding: tuple[str, ...] = ()  # the other destinations whose intentions apply to the port
     account: str = ""  # the pod's identity, if callers with that identity need no intention
+
+    @cached_property
+    def protocol(self) -> str:
+        """The declared protocol, or "". It is found at first use, because most checks select few of the workloads."""
+        return self.find_protocol()
 
     @property
     def name(self) -> str:
@@ -115,7 +122,7 @@ class Workloads:
                 node,
                 labels,
                 port.port,
-                _declared_protocol(proxy, port, self.config, labels),
+                partial(_declared_protocol, proxy, port, self.config, labels),
                 port.name if len(proxy.local_service_ports) > 1 else "",
                 is_never_http(port),
                 is_tcp_by_name=is_tcp_only_by_name(port)
@@ -197,7 +204,7 @@ def _gateways(nodes: Sequence[NodeHealth], config: EffectiveConfig) -> Iterator[
                     node,
                     labels,
                     0,
-                    "http",
+                    lambda: "http",
                     is_gateway=True,
                     is_envoy=registered_owner(one) == "external",
                     is_proxied=bool(settings.trusted_proxies)

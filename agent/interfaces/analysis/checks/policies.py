@@ -1,7 +1,7 @@
 """Checks whether accepted resources take effect, for `mesh apply`, `get`, `analyze` and `check`."""
 
 import difflib
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Set
 from contextlib import suppress
 from functools import partial
 from itertools import chain
@@ -148,6 +148,10 @@ class PolicyChecks:
         resources = (await backend.read(ListConfigEntries(RESOURCE), ReadOptions())).value
         named = {entry.name for entry in proposed if entry.kind == RESOURCE}
         others = [entry for entry in resources if entry.name not in named]
+        if all(entry.kind == "service-defaults" for entry in proposed) and any(map(_only_guards, others)):
+            services = {fold(entry.name) for entry in proposed}
+            stored, workloads = await self._read(backend, (), ReadOptions())
+            others = await offload(stored, partial(_concerning, services, others, workloads))
         before = {finding.shown for finding in await self.of_resources(backend, others, (), ReadOptions())}
         after = await self.of_resources(backend, others, proposed, ReadOptions())
         return tuple(finding for finding in after if finding.shown not in before)
@@ -208,6 +212,21 @@ class PolicyChecks:
         is_federated = any(one.origin.datacenter for one in located.remotes.clusters)
         build = partial(Workloads, nodes, stored, self._compiler, is_federated=is_federated)
         return stored, await offload(stored, build, rows=rows)
+
+
+def _only_guards(entry: ConfigEntry) -> bool:
+    """Return whether a resource is a security policy whose findings depend on no protocol but its workloads'."""
+    return entry.name.partition("/")[0] in SECURITY_KINDS and not (_calls_services(entry) or may_need_login(entry))
+
+
+def _concerning(services: Set[str], resources: Iterable[ConfigEntry], workloads: Workloads) -> list[ConfigEntry]:
+    """Return the resources whose findings can depend on the protocols of these services."""
+    return [
+        entry
+        for entry in resources
+        if not _only_guards(entry)
+        or any(fold(workload.service) in services for workload in workloads.selected_by(document_of(entry)))
+    ]
 
 
 def _overridden(resources: Iterable[ConfigEntry], config: EffectiveConfig) -> Iterator[Finding]:

@@ -24,7 +24,7 @@ from agent.interfaces.analysis.checks.undeclared_ports import (
     declare_no_port,
     fewest_replicas,
 )
-from agent.interfaces.analysis.located import LOOKED_AT_MAX, Located
+from agent.interfaces.analysis.located import LOOKED_AT_MAX, Located, shared_compiler
 from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig, require_permissive_allowed
 from mesh.effective.conflicts import conflicts, undefined_hosts
@@ -61,10 +61,10 @@ async def analyse(backend: Backend, proposed: Iterable[ConfigEntry], *, datacent
     """Return the findings for every configured service, as if the proposed entries were stored."""
     before = await stored_entries(backend)
     stored = before | proposed_entries(proposed, before)
-    compiler, located = ConfigCompiler(), Located(backend)
+    located = Located(backend)
     is_new = True
     while is_new:
-        config = await offload(stored, partial(compiler.compile, stored, located.homes))
+        config = await offload(stored, partial(shared_compiler.compile, stored, located.homes))
         compiled, invalid = await offload(stored, partial(_chains, config, datacenter))
         chains = [chain for chain, _view in compiled]
         spellings = (name for chain in chains for name in other_spellings(chain, is_backend=True))

@@ -1,0 +1,92 @@
+"""The services whose inbound listeners a write can change, so that its dry run need not render the others."""
+
+from collections.abc import Iterable, Sequence, Set
+from functools import partial
+from typing import NamedTuple
+
+from agent.cluster.state.backend import Backend
+from agent.cluster.state.chain_check import offload, uncovered_entries
+from agent.interfaces.analysis.dry_run import Proposal
+from mesh.model.catalog import TERMINATING_KIND, Service
+from mesh.model.check import NodeHealth
+from mesh.model.config_entry import RESOURCE, SERVICE_INTENTIONS, ConfigEntry
+from mesh.model.intention import WILDCARD
+from mesh.model.query import ListConfigEntries, ListNodeHealth, ReadOptions
+from mesh.model.workload_ports import deciding_services, workload_ports
+from mesh.names import fold
+from mesh.resources.document import document_of
+from mesh.resources.mesh_wide import WorkloadPolicies, workload_policies
+from mesh.resources.names import labels_of
+from mesh.resources.validity import SECURITY_KINDS
+
+_KINDS_FOR_ONE_SERVICE = ("service-defaults", SERVICE_INTENTIONS)
+
+
+class Affected(NamedTuple):
+    """The affected `services` by case-folded name, or None if the write can affect all.
+
+    The catalog does not list the services behind terminating gateways. `at_gateways` has the policies that may select
+    those.
+    """
+
+    services: frozenset[str] | None = None
+    at_gateways: WorkloadPolicies | None = None
+
+    def includes(self, service: str) -> bool:
+        if self.services is None or fold(service) in self.services:
+            return True
+        return self.at_gateways is not None and self.at_gateways.selects(service, labels_of(service, {}))
+
+    @property
+    def is_none(self) -> bool:
+        return self.services is not None and not self.services and self.at_gateways is None
+
+    @property
+    def listed(self) -> tuple[str, ...]:
+        """All affected services, or none if they cannot be listed."""
+        return tuple(sorted(self.services or ())) if self.at_gateways is None else ()
+
+
+async def affected_by(backend: Backend, proposal: Proposal) -> Affected:
+    """Find the services that a proposal can affect. `backend` must hide nothing."""
+    entries = (*proposal.written, *proposal.deleted)
+    policies = [entry for entry in entries if _is_policy(entry)]
+    names = {fold(entry.name) for entry in entries if entry.kind in _KINDS_FOR_ONE_SERVICE}
+    names.update([fold(proposal.single.destination)] if proposal.single else ())
+    if WILDCARD in names or not all(entry.kind in _KINDS_FOR_ONE_SERVICE or _is_policy(entry) for entry in entries):
+        return Affected()
+    if policies:  # the version that a write replaces, or that a deletion uncovers, may have another selector
+        keys = {entry.key for entry in policies}
+        stored = (await backend.read(ListConfigEntries(RESOURCE), ReadOptions())).value
+        policies += (entry for entry in stored if entry.key in keys)
+        policies += (await uncovered_entries(backend, keys & {entry.key for entry in proposal.deleted})).values()
+    nodes = (await backend.read(ListNodeHealth(), ReadOptions())).value
+    rows = sum(len(node.services) for node in nodes) + len(policies)
+    return await offload({}, partial(_in_catalog, nodes, names, policies), rows=rows)
+
+
+def _is_policy(entry: ConfigEntry) -> bool:
+    return entry.kind == RESOURCE and entry.name.partition("/")[0] in SECURITY_KINDS
+
+
+def _in_catalog(nodes: Iterable[NodeHealth], names: Set[str], entries: Sequence[ConfigEntry]) -> Affected:
+    policies = workload_policies(map(document_of, entries)) if entries else None
+    registered = [service for node in nodes for service in node.services]
+    found = {
+        fold(service.proxy.destination_service_name)
+        for service in registered
+        if service.proxy is not None and _is_affected(service, names, policies)
+    }
+    has_gateway = any(service.kind == TERMINATING_KIND for service in registered)
+    return Affected(frozenset((*names, *found)), policies if has_gateway else None)
+
+
+def _is_affected(sidecar: Service, names: Set[str], policies: WorkloadPolicies | None) -> bool:
+    """Return whether the change concerns a sidecar's service, or another one whose rules apply to one of its ports."""
+    assert sidecar.proxy is not None
+    deciding = (*deciding_services(sidecar.proxy), *workload_ports(sidecar.proxy).originals.values())
+    if not names.isdisjoint(map(fold, deciding)):
+        return True
+    return policies is not None and any(
+        policies.selects(name, labels_of(name, sidecar.meta, sidecar.tags)) for name in deciding
+    )
