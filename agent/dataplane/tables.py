@@ -9,6 +9,7 @@ from ipaddress import ip_address
 
 from msgspec.structs import replace
 
+from agent.dataplane.active_acceptors import ActiveAcceptors
 from agent.dataplane.called_ports import CalledPorts, derived
 from agent.dataplane.describe import Served, describe, report_hold
 from agent.dataplane.downstream.authorizer import Authorizer
@@ -141,6 +142,7 @@ class Tables:
             self._local,
         )
         self._acceptors: dict[AcceptorKey, Acceptor] = {}
+        self._active = ActiveAcceptors(self._acceptors)
         self._called = CalledPorts(self._acceptors)
         self._selectors: dict[str, PortSelector] = {}  # by proxy ID, for sidecars with several ports
         self._redirects: dict[ListenerKey, RedirectSelector] = {}
@@ -515,6 +517,7 @@ class Tables:
             target.hold.requests.queue.request_limit = target.request_limit
             target.hold.update(item.hold, item.listener.local_port)
         self._acceptors[item.service_key] = acceptor
+        self._active.add(item.service_key)
         return acceptor
 
     def _log_of(self, sidecar: SidecarConfig, config: AccessLogConfig | None) -> AccessLog | None:
@@ -613,21 +616,24 @@ class Tables:
 
     def share(self) -> None:
         """Exchange the counts of connections and requests with the host's other workers. Call this every second."""
-        for acceptor in self._acceptors.values():
+        for acceptor in self._active.all():
             acceptor.share_count()
             for target in _targets(acceptor):
                 target.breaker.tell()
                 target.look_around()
+        self._active.remove_idle()
 
     def close_expired(self) -> None:
         """End the connections whose certificates, logins or learning period have expired. Call this every second."""
         self._follow_expiry()
-        learners = [] if self.listed.is_reviewed else self._all_acceptors()  # the agent knows of later intentions
+        self._active.follow_learning()
+        acceptors = self._in_use()
+        learners = [] if self.listed.is_reviewed else acceptors  # the agent knows of later intentions
         for acceptor in by_protocol(learners):
             if acceptor.authorizer is not None and acceptor.authorizer.end_learning():
                 self._reactor.refresh()
                 acceptor.enforce_policy()
-        for acceptor in self._all_acceptors():
+        for acceptor in acceptors:
             is_up_to_agent = self.listed.is_reviewed and isinstance(acceptor.tls, GatewayTls)  # it has newer CRLs
             if not is_up_to_agent and acceptor.tls.has_expired_clients():
                 self._reactor.refresh()
@@ -657,6 +663,10 @@ class Tables:
     def _all_acceptors(self) -> list[Acceptor]:
         return [*self._acceptors.values(), *self._drained]
 
+    def _in_use(self) -> list[Acceptor]:
+        """Return the acceptors that may have connections."""
+        return [*self._active.all(), *self._drained]
+
     def outdated(self, request: OutdatedRequest) -> tuple[OutdatedConnections, ...]:
         """Return the connections that use an old protocol or route, and close them if that is requested."""
         self._reactor.refresh()
@@ -669,7 +679,7 @@ class Tables:
     @property
     def open_connections(self) -> int:
         """The number of accepted connections, including those of earlier configurations."""
-        return self._unselected_connections() + sum(acceptor.open_count for acceptor in self._all_acceptors())
+        return self._unselected_connections() + sum(acceptor.open_count for acceptor in self._in_use())
 
     @property
     def open_inbound(self) -> int:
@@ -808,7 +818,7 @@ class Tables:
 
     def collect_pairs(self) -> None:
         """Note the time of the latest callers. Call this every second."""
-        self._pairs.collect(self._all_acceptors(), self._reactor.time())
+        self._pairs.collect(self._in_use(), self._reactor.time())
 
     def pair_ages(self) -> list[tuple[Pair, float]]:
         """Return the seconds since each caller last called each service and external host."""

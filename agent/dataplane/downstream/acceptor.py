@@ -51,6 +51,7 @@ class BaseAcceptor(ABC):
         self.connections_max = 0
         self.keepalive = DEFAULT_KEEPALIVE
         self.row: Row | None = None  # the count of open connections that the host's other workers read
+        self.on_use: Callable[[], None] | None = None  # set while it is idle; see `ActiveAcceptors`
         self.on_release: Callable[[str], None] | None = None  # gets the client's address when a connection ends
         self.is_port_crowded: Callable[[str], bool] | None = None  # for a client's address; set for a gateway's chain
 
@@ -95,6 +96,13 @@ class BaseAcceptor(ABC):
         self, sock: Socket, client: Client, context: ssl.SSLContext | None, server_name: str, *, balancer: str = ""
     ) -> None:
         """Serve a counted connection whose TLS context, or None for plaintext, and SNI are already known."""
+
+    def note_use(self) -> None:
+        """Call this for each connection that the acceptor takes over."""
+        on_use = self.on_use
+        if on_use is not None:
+            self.on_use = None
+            on_use()
 
     def release(self, peer: str) -> None:
         """Stop counting a connection from the address `peer`."""

@@ -97,6 +97,10 @@ class Authorizer(AccessControl):
         self.compile_policy(config)
         return True
 
+    def learning_end(self) -> tuple[float, SidecarIdentity] | None:
+        """Return when the period of learning ends, and the identity whose clock dates that, or None without one."""
+        return None if self._learning is None else (float(learning_ends_s(self._learning)), self._identity)
+
     def end_learning(self) -> bool:
         """Return to the default deny if the period of learning is over, and return True in that case."""
         return self._learning is not None and self.update_policy(self._learning)

@@ -329,6 +329,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, InstanceSource, Limits, Tunnels):
 
     def accept(self, sock: Socket, client: Client) -> None:
         """Take over a new connection."""
+        self.note_use()
         self.tls.admit(sock, client, self._begin)
 
     def _begin(self, sock: Socket, client: Client, context: ssl.SSLContext | None) -> None:
@@ -338,6 +339,7 @@ class HttpAcceptor(BaseAcceptor, Acceptor, InstanceSource, Limits, Tunnels):
         self, sock: Socket, client: Client, context: ssl.SSLContext | None, server_name: str, *, balancer: str = ""
     ) -> None:
         """Start the TLS handshake, or wait for the first request."""
+        self.note_use()
         accepted = self._new_connection(sock, client)
         accepted.server_name, accepted.balancer = server_name, balancer
         if context is None:

@@ -152,6 +152,7 @@ class TcpAcceptor(BaseAcceptor):
 
     def accept(self, sock: Socket, client: Client) -> None:
         """Take over a new connection."""
+        self.note_use()
         self.tls.admit(sock, client, self._begin)
 
     def _begin(self, sock: Socket, client: Client, context: ssl.SSLContext | None) -> None:
@@ -174,6 +175,7 @@ class TcpAcceptor(BaseAcceptor):
         balancer: str = "",
     ) -> None:
         """Start the relay, after the TLS handshake if there is a context. `loops` counts it if `random` is given."""
+        self.note_use()
         if self._may_begin():
             self._relay(sock, client, context, server_name, random, balancer=balancer)
         else:
@@ -286,6 +288,7 @@ class TcpAcceptor(BaseAcceptor):
 
     def adopt(self, former: TcpAcceptor) -> None:
         """Take over the open relays of the listener that this one has replaced, and enforce this one's policy."""
+        self.note_use()
         relays = [one for one in former.accepted if one.is_relaying and not one.hello_random]
         for relay in relays:
             former.accepted.remove(relay)

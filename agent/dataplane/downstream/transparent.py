@@ -252,6 +252,7 @@ class TransparentAcceptor(TcpAcceptor):
 
     def accept(self, sock: Socket, client: Client) -> None:
         """Pass a connection to a virtual listener, hold it, relay it to its destination, or close it."""
+        self.note_use()
         original = original_destination(sock)
         if original is None:
             text = "a connection from %s to port %d was closed: this port accepts only redirected connections"
@@ -304,6 +305,7 @@ class TransparentAcceptor(TcpAcceptor):
         accepted.take_over(former)
         former.finished()
         self.metrics.active += 1
+        self.note_use()
         self.accepted.add(accepted)
         accepted.data_received(first)
         accepted.start()

@@ -1,0 +1,65 @@
+"""The acceptors that a worker visits every second. Most listeners of a large host have no connection."""
+
+from functools import partial
+
+from agent.dataplane.downstream.builder import Acceptor, by_protocol
+from agent.dataplane.gateways import AcceptorKey
+from agent.dataplane.tls.identity import SidecarIdentity
+from mesh.proxy.sidecar_config import is_peer_group
+
+
+class ActiveAcceptors:
+    """Those of the worker's `acceptors` that were configured or used since they were last found idle.
+
+    An idle one has no counts to publish, no caller to note and no connection to end. It becomes active with its next
+    connection, or when its period of learning ends.
+    """
+
+    def __init__(self, acceptors: dict[AcceptorKey, Acceptor]) -> None:
+        self._acceptors = acceptors
+        self._keys: dict[AcceptorKey, None] = {}
+        self._learning_ends_s = 0.0  # the earliest among the idle acceptors
+        self._learner: SidecarIdentity | None = None  # whose clock dates that
+
+    def add(self, key: AcceptorKey) -> None:
+        """Make an acceptor active, if it still exists."""
+        self._keys[key] = None
+
+    def all(self) -> list[Acceptor]:
+        """Return the active acceptors."""
+        return [self._acceptors[key] for key in self._keys if key in self._acceptors]
+
+    def follow_learning(self) -> None:
+        """Make all acceptors active if the learning of an idle one has ended."""
+        if self._learner is not None and self._learner.now_s() >= self._learning_ends_s:
+            self._learner = None
+            self._keys = dict.fromkeys(self._acceptors)
+
+    def remove_idle(self) -> None:
+        """Stop visiting the idle acceptors. Call this after their counts are published."""
+        for key in list(self._keys):
+            acceptor = self._acceptors.get(key)
+            if acceptor is None:
+                del self._keys[key]
+            elif _is_idle(acceptor) and not is_peer_group(key[3]):  # other listeners use the target of such a group
+                del self._keys[key]
+                acceptor.on_use = partial(self.add, key)
+                self._await_learning(acceptor)
+
+    def _await_learning(self, acceptor: Acceptor) -> None:
+        for half in by_protocol((acceptor,)):
+            learning = None if half.authorizer is None else half.authorizer.learning_end()
+            if learning is not None and (self._learner is None or learning[0] < self._learning_ends_s):
+                self._learning_ends_s, self._learner = learning
+
+
+def _is_idle(acceptor: Acceptor) -> bool:
+    if acceptor.open_count or acceptor.metrics.active:
+        return False
+    if any(half.authorizer is not None and half.authorizer.callers for half in by_protocol((acceptor,))):
+        return False
+    breakers = [target.breaker for target in acceptor.router.configured_targets]
+    return not any(
+        breaker.connections or breaker.pending or breaker.requests or breaker.retries or breaker.awaited
+        for breaker in breakers
+    )

@@ -1,0 +1,60 @@
+"""A worker's upkeep visits only the listeners that are in use."""
+
+import time
+
+import pytest
+import trio
+from msgspec.structs import replace
+
+from agent.dataplane.downstream.acceptor import BaseAcceptor
+from mesh.authz import SourceRule
+from tests.support.sidecars.manifest_mesh import manifest_mesh
+
+pytestmark = [pytest.mark.slow, pytest.mark.sources]  # they count the calls of a method
+
+
+async def test_upkeep_visits_a_listener_only_while_it_is_in_use(autojump_clock, monkeypatch):
+    visited = []
+    share_count = BaseAcceptor.share_count
+    monkeypatch.setattr(BaseAcceptor, "share_count", lambda self: visited.append(self) or share_count(self))
+
+    def upkeep():
+        visited.clear()
+        mesh.tables.share()
+        mesh.tables.close_expired()
+        mesh.tables.collect_pairs()
+        return len(visited)
+
+    async with manifest_mesh() as mesh:
+        for name in ("api", "db", "cache"):
+            await mesh.add(name)
+        await mesh.add("web", calls=("api", "db", "cache"))
+        assert [upkeep(), upkeep()] == [7, 0]
+
+        async with await trio.open_tcp_stream(mesh.address, mesh.upstream_ports["web", "api"]) as stream:
+            await stream.send_all(b"GET / HTTP/1.1\r\nhost: api\r\n\r\n")
+            assert (await stream.receive_some()).startswith(b"HTTP/1.1 200")
+            assert [upkeep(), upkeep()] == [2, 2]
+            assert mesh.tables.open_connections == 2
+        assert [(pair.source, pair.destination) for pair, _age in mesh.tables.pair_ages()] == [("web", "api")]
+
+        await trio.sleep(24 * 3600)  # the pooled connections close
+        assert [upkeep(), upkeep()] == [2, 0]
+        assert mesh.tables.open_connections == 0
+
+
+async def test_an_idle_listener_ends_learning_before_its_next_call(autojump_clock):
+    async with manifest_mesh(default_allow=False) as mesh:
+        await mesh.add("api")
+        await mesh.add("web", calls=("api",))
+        rule, config = SourceRule("*", "deny", precedence=0, learns_until_s=int(time.time()) + 600), mesh.tables.config
+        sidecars = (replace(one, inbound=replace(one.inbound, intentions=(rule,))) for one in config.sidecars)
+        mesh.tables.apply(replace(config, sidecars=tuple(sidecars)))
+        for ahead_s, status in ((0.0, 200), (601.0, 403)):
+            await trio.sleep(900)  # the pooled connections close
+            for _ in range(2):
+                mesh.tables.share()
+                mesh.tables.collect_pairs()
+            mesh.tables.correct_clock(ahead_s)
+            mesh.tables.close_expired()
+            assert (await mesh.request()).status == status
