@@ -4,7 +4,7 @@ import os
 import re
 import signal
 import time
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from contextlib import suppress
 from ipaddress import ip_address
 from pathlib import Path
@@ -26,6 +26,7 @@ from agent.integrations.workloads.resolvers import (
 )
 from agent.integrations.workloads.source import RUN_DIR
 from agent.integrations.workloads.source_ip_defaults import with_default_source_ip
+from agent.system.net.listening import Listener
 from agent.system.netns.network import Network
 from agent.system.syscalls import pidfd_open
 from mesh.authz.bypasses import open_ports_meta
@@ -43,6 +44,7 @@ from mesh.workloads.container_rules import Reachability, container_rules
 from mesh.workloads.crash_loop import CrashLoop
 from mesh.workloads.hosts import RANGE_CHANGED
 from mesh.workloads.labels import CONTAINER_TABLE, OPEN_PORTS, PORT, SERVICE, SOURCE_IP, Labels, sidecar_port
+from mesh.workloads.lasting_ports import LastingPorts
 from mesh.workloads.other_ports import EPHEMERAL_PORT_MIN, OtherPorts
 
 RECORDS: Final = RUN_DIR / "containers"
@@ -210,6 +212,7 @@ class Container:
         self._setting_rules = trio.Lock()
         self._scanned: object = None
         self._other_ports = OtherPorts()
+        self._lasting, self._lasting_reachable = LastingPorts(), LastingPorts()  # with and without those on loopback
         self._exposed_udp: set[int] = set()
         self._used_udp: set[int] = set()  # published, or exposed and once seen to listen
         self.process = pidfd_open(record.pid)
@@ -299,10 +302,21 @@ class Container:
         new_udp = new_udp and new_udp & {one.port for one in self.network.udp_listeners()}
         self._used_udp |= new_udp
         ports = {tcp.port for tcp in listeners if tcp.address != _DOCKER_DNS} - {self.record.outbound_port}
-        declared, exposed = self.record.labels.ports, self.record.exposed_ports
-        has_changed = self._other_ports.observe(declared, ports, exposed, time.monotonic()) or bool(new_udp)
+        declared, exposed, now = self.record.labels.ports, self.record.exposed_ports, time.monotonic()
+        self._lasting.observe(ports, now)
+        lasting = self._lasting.ports | ports.intersection(declared)
+        has_changed = self._other_ports.observe(declared, lasting, exposed, now) or bool(new_udp)
+        has_changed |= self._follow_listeners(addresses, listeners)
+        return self._lasting_reachable.observe(self._reachable_ports, now) or has_changed
+
+    @property
+    def _reachable_ports(self) -> set[int]:
+        return {*self.listening.get(self.address, ()), *self.bound}
+
+    def _follow_listeners(self, addresses: list[str], listeners: Collection[Listener]) -> bool:
+        """Update `listening` and `bound`, and return whether they have changed."""
         if self._scanned == (scanned := (addresses, self.address, listeners)):
-            return has_changed
+            return False
         self._scanned, former = scanned, self.listening
         self.listening = {
             address: tuple(
@@ -312,7 +326,7 @@ class Container:
         }
         others = ((port, one) for one in addresses if ":" not in one for port in self.listening[one])
         self.bound = {port: address for port, address in others if port not in self.listening[self.address]}
-        return has_changed or self.listening != former
+        return self.listening != former
 
     def is_stopped_by(self, name: str) -> bool:
         """Return whether a signal, by number or name, asks the container to exit. Others, such as SIGHUP, do not."""
@@ -383,8 +397,7 @@ class Container:
 
         The sidecar connects to the container's own address, as its neighbours did. Applications trust 127.0.0.1 more.
         """
-        record, labels = self.record, self.record.labels
-        listening = {*self.listening.get(self.address, ()), *self.bound}
+        record, labels, listening = self.record, self.record.labels, self._reachable_ports
         is_excused = record.has_missed_checks and record.health == "unhealthy"
         health = "starting" if is_excused else _HEALTH.get(record.health, "critical")
         if health in ("starting", "unhealthy") and self.early_status == 0:
@@ -401,7 +414,7 @@ class Container:
             ports=labels.ports,
             closed_ports=tuple(port for port in labels.ports if port not in listening),
             optional_ports=labels.infers_ports,
-            listening_ports=tuple(sorted(listening))[:PORTS_MAX] if declares_no_port else (),
+            listening_ports=tuple(sorted(self._lasting_reachable.ports))[:PORTS_MAX] if declares_no_port else (),
             interfaces=record.interfaces,
             admits_neighbours=labels.admits_neighbours,
             isolated_interfaces=interfaces_in(record.interfaces, record.isolated_subnets),

@@ -16,6 +16,7 @@ from agent.integrations.workloads.container import Container, Record, start_time
 from agent.integrations.workloads.engine import Details, decode
 from mesh.errors import LimitExceeded
 from mesh.workloads.labels import Labels
+from mesh.workloads.lasting_ports import LASTING_S
 
 CLONE_NEWNET = 0x40000000
 CHECKED = {"Healthcheck": {"Test": ["CMD", "true"]}}
@@ -122,6 +123,33 @@ def test_a_container_that_declares_no_port_reports_the_listeners_that_neighbours
     container.record.interfaces = ("172.18.0.2/16",)
     with ThreadPoolExecutor(1) as thread:
         assert thread.submit(listening_ports).result() == reported
+
+
+@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create a network namespace")
+@pytest.mark.parametrize(("declared", "field"), [((), "listening_ports"), ((21,), "other_ports")])
+def test_a_port_changes_the_registration_only_once_it_has_lasted(container, declared, field, monkeypatch):
+    def spec_at(now, *ports):
+        with ExitStack() as stack, monkeypatch.context() as patch:
+            patch.setattr("time.monotonic", lambda: now)
+            for port in (21, *ports):
+                stack.enter_context(socket.create_server(("", port)))
+            container.scan()
+            return container.spec()
+
+    def transfer():
+        assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0  # only this thread
+        with open("/proc/thread-self/ns/net") as namespace:
+            os.dup2(namespace.fileno(), container.network.descriptor, inheritable=False)
+        spec_at(0)
+        usual = spec_at(100)
+        assert all(spec_at(101 + second, 30000 + second, 40000 + second) == usual for second in range(10))
+        assert spec_at(200, 9090) == usual
+        assert "9090" in str(getattr(spec_at(200 + LASTING_S, 9090), field))
+
+    container.record.labels = Labels(service="ftp", is_automatic=True, infers_ports=True, ports=declared)
+    container.record.interfaces = ("172.18.0.2/16",)
+    with ThreadPoolExecutor(1) as thread:
+        thread.submit(transfer).result()
 
 
 async def test_the_containers_own_host_name_keeps_its_address(container, tmp_path):
