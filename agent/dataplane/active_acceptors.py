@@ -29,6 +29,14 @@ class ActiveAcceptors:
         """Return the active acceptors."""
         return [self._acceptors[key] for key in self._keys if key in self._acceptors]
 
+    def with_counters(self) -> list[Acceptor]:
+        """Return the acceptors, active or idle, that may have counted a call."""
+        return [
+            acceptor
+            for key, acceptor in self._acceptors.items()
+            if acceptor.was_used or acceptor.metrics.connections or acceptor.router.departed or key in self._keys
+        ]
+
     def follow_learning(self) -> None:
         """Make all acceptors active if the learning of an idle one has ended."""
         if self._learner is not None and self._learner.now_s() >= self._learning_ends_s:

@@ -826,7 +826,8 @@ class Tables:
 
     def counted(self) -> tuple[Counted, ...]:
         """Return the counters since the worker started, by caller and destination."""
-        return (*self._counters.calls(self._all_acceptors()), *self.usage.denials.values())
+        acceptors = [*self._active.with_counters(), *self._drained]
+        return (*self._counters.calls(acceptors), *self.usage.denials.values())
 
     def take_instances(self) -> tuple[InstanceMetrics, ...]:
         """Return the attempts at each endpoint since the last call, and the ejected endpoints."""

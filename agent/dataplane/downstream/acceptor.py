@@ -51,6 +51,7 @@ class BaseAcceptor(ABC):
         self.connections_max = 0
         self.keepalive = DEFAULT_KEEPALIVE
         self.row: Row | None = None  # the count of open connections that the host's other workers read
+        self.was_used = False
         self.on_use: Callable[[], None] | None = None  # set while it is idle; see `ActiveAcceptors`
         self.on_release: Callable[[str], None] | None = None  # gets the client's address when a connection ends
         self.is_port_crowded: Callable[[str], bool] | None = None  # for a client's address; set for a gateway's chain
@@ -99,7 +100,7 @@ class BaseAcceptor(ABC):
 
     def note_use(self) -> None:
         """Call this for each connection that the acceptor takes over."""
-        on_use = self.on_use
+        self.was_used, on_use = True, self.on_use
         if on_use is not None:
             self.on_use = None
             on_use()

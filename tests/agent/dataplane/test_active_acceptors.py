@@ -41,6 +41,7 @@ async def test_upkeep_visits_a_listener_only_while_it_is_in_use(autojump_clock, 
         await trio.sleep(24 * 3600)  # the pooled connections close
         assert [upkeep(), upkeep()] == [2, 0]
         assert mesh.tables.open_connections == 0
+        assert [row.counts.requests for row in mesh.tables.counted()] == [1]  # also while it is idle
 
 
 async def test_an_idle_listener_ends_learning_before_its_next_call(autojump_clock):
