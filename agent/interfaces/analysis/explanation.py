@@ -17,7 +17,7 @@ from agent.interfaces.analysis.checks.external_rules import bypass_problems
 from agent.interfaces.analysis.external_calls import Calls, calls_to, direct_admission, host_admission
 from agent.interfaces.analysis.filters import config_of, with_checked_path
 from agent.interfaces.analysis.issuer_keys import AskHosts, IssuerKeys
-from agent.interfaces.analysis.located import Located
+from agent.interfaces.analysis.located import Located, shared_compiler
 from agent.interfaces.analysis.path_effects import moving_calls, sidecar_effects
 from agent.interfaces.analysis.pod_ports import DialedPod, dialed_pod
 from agent.interfaces.analysis.ranks import rank_reason
@@ -32,7 +32,6 @@ from agent.interfaces.analysis.route_choice import (
     header_values,
 )
 from agent.system.net.addresses import LOOPBACK, join_address
-from mesh.effective.compiler import ConfigCompiler
 from mesh.effective.config import EffectiveConfig
 from mesh.errors import ConfigError, InvalidRequest, ProtocolError
 from mesh.http.head import RequestHead
@@ -724,11 +723,10 @@ async def _compile(
 
     The namespaces of those instances decide which resources apply, so this repeats until the chain has no new service.
     """
-    compiler = ConfigCompiler()
     service, origin = split_label(label)
     await located.read(() if is_external(service) or origin.peer or query_in(label) else (service,))
     while True:
-        config = await offload(entries, partial(compiler.compile, entries, located.homes))
+        config = await offload(entries, partial(shared_compiler.compile, entries, located.homes))
         config = config.seen_from(caller.namespace)
         try:
             chain = destination_chain(label, config, inputs, datacenter=datacenter)

@@ -10,12 +10,11 @@ from agent.interfaces.analysis.arrivals import Arrivals, Intentions, strictest_d
 from agent.interfaces.analysis.caller import find_caller
 from agent.interfaces.analysis.explanation import Destination, ExplainedRequest, Explanation, Instance
 from agent.interfaces.analysis.issuer_keys import AskHosts, IssuerKeys
-from agent.interfaces.analysis.located import Located
+from agent.interfaces.analysis.located import Located, shared_compiler
 from agent.interfaces.analysis.remote_calls import RemoteCalls
 from agent.interfaces.analysis.remote_hops import Hop, RemotePath, authorization_hop, cluster_hops, local_gateway_hop
 from agent.interfaces.analysis.route_choice import Share
 from mesh.authz.peers import peer_caller
-from mesh.effective.compiler import ConfigCompiler
 from mesh.errors import InvalidRequest, MeshError
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.destinations import is_local, split_label
@@ -48,7 +47,7 @@ async def explain_inbound(
     arrivals = Arrivals(
         caller,
         located,
-        await offload(applied | new, partial(ConfigCompiler().compile, applied | new, located.homes)),
+        await offload(applied | new, partial(shared_compiler.compile, applied | new, located.homes)),
         Intentions(backend, new.values()),
         default_allow=default_allow,
         from_http=False,
