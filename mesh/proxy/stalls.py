@@ -142,6 +142,29 @@ def find_stalled(requests: Sequence[Waiting], now: float) -> set[Waiting]:
     return stalled
 
 
+class Backlog:
+    """The pace at which a server reads the bytes that wait for it on one connection, sampled at reports.
+
+    Linux opens a full window, and wakes a blocked writer, only once much of a buffer is free. Behind two sidecars, a
+    slow reader therefore advances by megabytes, with long pauses. Those are normal for as long as the backlog lasts.
+    """
+
+    def __init__(self) -> None:
+        self._advanced_at: float | None = None
+        self._longest_pause_s = 0.0
+
+    def clear(self) -> None:
+        """Record that the server has caught up."""
+        self._advanced_at, self._longest_pause_s = None, 0.0
+
+    def is_stalled(self, advanced_at: float, now: float) -> bool:
+        """Record when the server last took bytes, and return whether its current pause is unusually long."""
+        if self._advanced_at is not None:
+            self._longest_pause_s = max(self._longest_pause_s, advanced_at - self._advanced_at)
+        self._advanced_at = advanced_at
+        return now - advanced_at >= max(STALL_S, MARGIN * self._longest_pause_s)
+
+
 class LastReplies:
     """The sizes of the last replies on the connections to one service, sampled at reports.
 
@@ -166,6 +189,7 @@ class LastReplies:
         if size == self._usual:
             self._usual_at = max(self._usual_at, at)
 
-    def is_notice(self, size: int, now: float) -> bool:
-        """Return whether a last reply is unlike the others, and the service has sent no usual one for long."""
-        return self._usual not in (0, size) and now - self._usual_at >= STALL_S
+    def is_notice(self, size: int, at: float, now: float) -> bool:
+        """Return whether a last reply is unlike the others, and the usual ones have ended with its arrival `at`."""
+        has_served_since = self._usual_at >= at + STALL_S
+        return self._usual not in (0, size) and now - max(at, self._usual_at) >= STALL_S and not has_served_since

@@ -11,6 +11,7 @@ from mesh.proxy.stalls import (
     OPERATIONS_MAX,
     STALL_S,
     SUCCESSES_MIN,
+    Backlog,
     LastReplies,
     Operation,
     Waiting,
@@ -109,6 +110,8 @@ class _Seen:
     def __init__(self) -> None:
         self.bytes_in = self.bytes_out = self.reply_bytes = 0
         self.delivered = 0
+        self.backlog = Backlog()
+        self.taken_at = 0.0  # when the upstream side last took more of `bytes_in`
 
 
 class StalledRelays:
@@ -158,11 +161,7 @@ class StalledRelays:
             if seen.reply_bytes:
                 replies.rests_on(seen.reply_bytes, accepted.progressed_at)
         for accepted, _, seen in relays:
-            if (
-                seen.reply_bytes
-                and now - accepted.progressed_at >= STALL_S
-                and replies.is_notice(seen.reply_bytes, now)
-            ):
+            if seen.reply_bytes and replies.is_notice(seen.reply_bytes, accepted.progressed_at, now):
                 accepted.waited_s += now - max(self._scanned_at, accepted.progressed_at)
 
 
@@ -181,6 +180,11 @@ def _stall(accepted: TcpAccepted, relay: Relay, seen: _Seen, now: float) -> tupl
             unacknowledged_s, unread_s = waits
     if unacknowledged_s:
         return UNACKNOWLEDGED, unacknowledged_s
-    if accepted.write_blocked:
-        return "", 0.0  # the server may only be waiting for the client to read
-    return UNREAD, max(unread_s, now - accepted.progressed_at if far.write_blocked else 0.0)
+    if relay.bytes_in != seen.bytes_in:  # the server's own bytes, such as heartbeats, are no progress
+        seen.taken_at = accepted.progressed_at
+    # While the client is blocked too, the server may only be waiting for it to read.
+    if accepted.write_blocked or not (unread_s or far.write_blocked):
+        seen.backlog.clear()
+        return "", 0.0
+    unread_s = max(unread_s, now - seen.taken_at if far.write_blocked else 0.0)
+    return UNREAD, unread_s if seen.backlog.is_stalled(now - unread_s, now) else 0.0

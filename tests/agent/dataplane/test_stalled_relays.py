@@ -62,6 +62,27 @@ async def test_a_server_that_stops_reading_stalls_its_edge_until_it_resumes(auto
     assert (edge.stalled.ages, stalls) == ((), [])
 
 
+async def read_slowly(stream):
+    while True:
+        rest = 500_000
+        while rest:
+            rest -= len(await stream.receive_some(rest))
+        await trio.sleep(7)
+
+
+async def test_a_slow_reader_stalls_its_edge_only_when_it_stops(autojump_clock, nursery, world_of):
+    world = world_of(protocol="tcp", target={"service": "api"})
+    ((client, app),) = await connect(world)
+    nursery.start_soon(flood, client)
+    async with trio.open_nursery() as reader:
+        reader.start_soon(read_slowly, app)
+        polls = [await poll(world) for _ in range(14)]
+        reader.cancel_scope.cancel()
+    assert [(edge.stalled.ages, stalls) for edge, stalls in polls[6:]] == [((), [])] * 8
+    polls = [await poll(world) for _ in range(9)]
+    assert polls[-1][1] == [{"unread": 1}]
+
+
 async def test_a_client_that_does_not_read_its_responses_is_no_stall_of_the_server(autojump_clock, world_of):
     world = world_of(protocol="tcp", target={"service": "api"})
     ((client, app),) = await connect(world)
@@ -96,6 +117,16 @@ async def test_a_pool_waits_if_it_rests_on_an_unusual_reply(
         await trio.sleep(1)
         (row,) = world.tables.counted()
     assert round(row.counts.total_ms / 1000) == waited_s
+
+
+async def test_an_idle_subscriber_does_not_wait_beside_a_client_that_is_served_rarely(autojump_clock, world_of):
+    world = world_of(protocol="tcp", target={"service": "api"})
+    writer, subscriber = await connect(world, 2)
+    await exchange([subscriber], b"\1subscribed")
+    for _ in range(12):
+        await exchange([writer], ACK)
+        edge, _ = await poll(world)
+    assert edge.counts.total_ms == 0
 
 
 async def test_a_connection_that_the_services_sidecar_resets_has_a_reason_and_is_no_failure(autojump_clock, world_of):
