@@ -11,6 +11,12 @@ from typing import Any, Final
 _SIDECAR: Final = ip_address("127.0.0.1")
 
 
+def enclosing_slices(name: str) -> list[str]:
+    """Return a slice and those above it, whose lists a unit inherits. `a-b.slice` is in `a.slice`."""
+    parts = [part for part in name.removesuffix(".slice").split("-") if part]
+    return [*(f"{'-'.join(parts[:length])}.slice" for length in range(len(parts), 0, -1)), "-.slice"] if name else []
+
+
 def filtered_networks(denied: Sequence[str], allowed: Sequence[str]) -> tuple[str, ...]:
     """Return the disjoint networks that are denied and not allowed."""
     return (

@@ -21,7 +21,7 @@ from agent.system.init_system import has_systemd
 from agent.system.progress import run_process
 from agent.system.systemd_bus import SystemdBus, with_systemd
 from mesh.errors import Refused
-from mesh.workloads.address_filter import filtered_networks
+from mesh.workloads.address_filter import enclosing_slices, filtered_networks
 from mesh.workloads.bypasses import capability_names, unit_bypasses
 from mesh.workloads.units import companion_of, is_template
 
@@ -35,6 +35,7 @@ _OF_ANY_UNIT: Final = (
 _OF_COMPANION: Final = "Id", "InvocationID", "ActiveState"
 _OF_RUN: Final = *_OF_COMPANION, "SubState", "ControlGroup", "MainPID", "Result", "NRestarts", "ExecMainStatus"
 _OF_SOCKET: Final = "Id", "ControlGroup", "Listen", "Accept"
+_ADDRESS_FILTER: Final = "IPAddressDeny", "IPAddressAllow"
 _ONLY_FOR_COMMANDS: Final = (
     "LoadState", "UnitFileState", "Type", "ConsistsOf", "Before", "PrivateNetwork", "NetworkNamespacePath",
     "RootDirectory", "RootImage", "RootDirectoryStartOnly", "Listen", "Accept",
@@ -80,7 +81,8 @@ class UnitState(msgspec.Struct, frozen=True, kw_only=True, dict=True, rename="pa
     file_descriptor_store_max: str = ""
     listen: str = ""  # the addresses of a socket unit's sockets, each after `Stream=` or `Datagram=`
     accept: str = ""
-    ip_address_deny: str = msgspec.field(name="IPAddressDeny", default="")
+    slice: str = ""
+    ip_address_deny: str = msgspec.field(name="IPAddressDeny", default="")  # like the next, with those of its slices
     ip_address_allow: str = msgspec.field(name="IPAddressAllow", default="")
 
     @cached_property
@@ -189,7 +191,7 @@ def run_in_own_unit(*command: str, timeout_s: float = 20.0) -> None:
 def show_units(names: Iterable[str]) -> dict[str, UnitState]:
     """Return the state of units by their main names. A template or a pattern selects the units that are loaded."""
     given, properties = tuple(names), dict.fromkeys((*_OF_RUN, *UnitState.__struct_encode_fields__))
-    found = with_systemd(lambda bus: _read(bus, dict.fromkeys(_expand(bus, given), properties)))
+    found = with_systemd(lambda bus: _read_settings(bus, _expand(bus, given), properties))
     return {unit: msgspec.convert(values, UnitState) for unit, values in found.items()}
 
 
@@ -212,7 +214,7 @@ def _follow_units(names: Collection[str], known: Mapping[str, UnitState], bus: S
             found[unit] = msgspec.to_builtins(known[unit]) | values
         elif not unit.startswith(companion_of("")):
             outdated.append(unit)
-    for unit, values in _read(bus, dict.fromkeys(outdated, ("Id", *settings))).items():
+    for unit, values in _read_settings(bus, outdated, ("Id", *settings)).items():
         found[unit] |= values
     states = {unit: msgspec.convert(values, UnitState) for unit, values in found.items()}
     sockets = _read(bus, {name: _OF_SOCKET for state in states.values() for name in state.sockets})
@@ -224,6 +226,17 @@ def _expand(bus: SystemdBus, names: Iterable[str]) -> list[str]:
     patterns = [name for name in given if "*" in name]
     loaded = bus.call("ListUnitsByPatterns", "asas", [], patterns)[0] if patterns else ()
     return [*(name for name in given if "*" not in name), *sorted(row[0] for row in loaded)]
+
+
+def _read_settings(bus: SystemdBus, units: Iterable[str], properties: Iterable[str]) -> dict[str, dict[str, str]]:
+    """Read the same properties of units. systemd adds the address filters of a unit's slices, but does not show that."""
+    found = _read(bus, dict.fromkeys(units, properties))
+    slices = {unit: enclosing_slices(values.get("Slice", "")) for unit, values in found.items()}
+    filters = _read(bus, {name: ("Id", *_ADDRESS_FILTER) for names in slices.values() for name in names})
+    for unit, values in found.items():
+        levels = values, *(filters.get(name, {}) for name in slices[unit])
+        values |= {name: " ".join(filter(None, (level.get(name) for level in levels))) for name in _ADDRESS_FILTER}
+    return found
 
 
 def _read(bus: SystemdBus, properties: Mapping[str, Iterable[str]]) -> dict[str, dict[str, str]]:

@@ -5,7 +5,7 @@ import threading
 from contextlib import closing, contextmanager
 
 import pytest
-from jeepney import DBusAddress, Parser, new_error, new_method_return, new_signal
+from jeepney import DBusAddress, HeaderFields, Parser, new_error, new_method_return, new_signal
 
 from agent.integrations.workloads import systemd
 from agent.system import systemd_bus
@@ -63,6 +63,31 @@ def test_a_host_without_systemd_has_no_units_to_follow(tmp_path, monkeypatch):
     assert systemd.follow_units(("mesh-run-*.scope",), {}) == {}
     with pytest.raises(Refused, match="cannot reach systemd"):
         systemd.show_units(("web.service",))
+
+
+@pytest.mark.parametrize("read", [systemd.show_units, lambda names: systemd.follow_units(names, {})])
+def test_a_unit_inherits_the_address_filters_of_its_slices(tmp_path, monkeypatch, read):
+    def networks(address, bits):
+        return "a(iayu)", [(socket.AF_INET, socket.inet_aton(address), bits)]
+
+    units = {
+        "web.service": {"Slice": ("s", "shop-eu.slice"), "IPAddressAllow": networks("10.0.0.0", 9)},
+        "shop-eu.slice": {},
+        "shop.slice": {"IPAddressDeny": networks("10.0.0.0", 8)},
+        "-.slice": {"IPAddressDeny": networks("192.0.2.0", 24)},
+    }
+
+    def respond(call):
+        escaped = call.header.fields[HeaderFields.path].rpartition("/")[2]
+        unit = escaped.replace("_2e", ".").replace("_2d", "-")
+        if (value := {"Id": ("s", unit), **units[unit]}.get(call.body[1])) is None:
+            return new_error(call, "org.freedesktop.DBus.Error.UnknownProperty", "s", ("unknown",))
+        return new_method_return(call, "v", (value,))
+
+    monkeypatch.setattr(systemd, "has_systemd", lambda: True)
+    with connected(tmp_path / "s", respond) as bus:
+        monkeypatch.setattr(systemd_bus, "_connect", lambda: bus)
+        assert read(["web.service"])["web.service"].blocked_networks == ("10.128.0.0/9", "192.0.2.0/24")
 
 
 @pytest.mark.parametrize("state", ["running", "degraded", "stopping"])
