@@ -25,6 +25,22 @@ def test_the_systemd_units_are_valid(tmp_path: Path, template: str, unit: str) -
     assert "Unknown" not in result.stderr
 
 
+@needs("systemd-analyze")
+def test_a_data_directory_on_a_network_volume_causes_no_ordering_cycle(tmp_path: Path) -> None:
+    for name in ("mesh.service", "mesh-auto-sidecars.path", "mesh-auto-sidecars.service"):
+        (tmp_path / name).write_text((_UNITS / name).read_text().replace("=mesh ", f"={sys.executable} "))
+    units = {
+        "var-lib-mesh.mount": "[Mount]\nWhat=/dev/sdz\nWhere=/var/lib/mesh\nOptions=_netdev",
+        "uplink.service": "[Unit]\nBefore=network-online.target\n[Service]\nExecStart=true",
+        "boot.target": "[Unit]\nWants=basic.target uplink.service mesh.service",
+    }
+    for name, text in units.items():
+        (tmp_path / name).write_text(text)
+    command = "systemd-analyze", "verify", "--man=no", tmp_path / "boot.target"
+    result = subprocess.run(command, capture_output=True, text=True, timeout=60)
+    assert (result.returncode, "cycle" in result.stderr) == (0, False), result.stderr
+
+
 @pytest.mark.parametrize(
     ("state", "job", "removes"), [("running", "stop", True), ("running", "restart", False), ("stopping", "stop", False)]
 )
