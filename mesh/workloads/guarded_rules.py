@@ -20,6 +20,8 @@ from mesh.nftables import IS_FOREIGN, SYN, by_family, chain, regular_chain, set_
 
 _UDP: Final = "meta l4proto udp"
 ENTRIES: Final = f"{SYN} jump other_ports", f"{_UDP} jump other_udp_ports"  # for an input chain
+# SSDP, WS-Discovery, mDNS and LLMNR. Several programs bind each, and dropping a packet would take it from all of them.
+_IS_SHARED_MULTICAST: Final = "udp dport { 1900, 3702, 5353, 5355 } meta pkttype multicast"
 _SIDECAR_TAG: Final = "7fff:1"
 IS_FROM_SIDECAR: Final = f"iif lo meta priority {_SIDECAR_TAG}"  # or from one of the agent's health checks
 _AFTER_GUARDS: Final = "type filter hook output priority 1000000"  # which test IS_FOREIGN
@@ -60,7 +62,7 @@ def guard_chains(units: Sequence[GuardedUnit], from_sidecar: str) -> str:
             f"{_UDP} reject",
             _REJECT,
         )
-        + regular_chain("other_udp_ports", "ct direction reply return", *_udp_rules(units))
+        + regular_chain("other_udp_ports", "ct direction reply return", f"{_IS_SHARED_MULTICAST} return", *_udp_rules(units))
         + regular_chain("other_ports", *_rules([unit for unit in units if unit.listeners]))
     )
 

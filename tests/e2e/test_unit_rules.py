@@ -1,8 +1,11 @@
 """The rules for units, in a kernel."""
 
 import errno
+import select
 import socket
 import subprocess
+from contextlib import ExitStack
+from pathlib import Path
 
 import pytest
 
@@ -12,7 +15,7 @@ from agent.system.net.nft import run_nft
 from mesh.model.host_workloads import UNIT_ADDRESS
 from mesh.redirection import Redirection, nftables_script
 from mesh.workloads.unit_address import unit_address
-from mesh.workloads.unit_rules import UnitPorts, no_cgroup, unit_rules
+from mesh.workloads.unit_rules import Cgroup, UnitPorts, no_cgroup, unit_rules
 from tests.support.host.namespaces import hosts, ip, needs_namespaces
 
 pytestmark = needs_namespaces
@@ -85,6 +88,25 @@ def test_a_connection_that_replaces_one_in_time_wait_reaches_no_other_program(is
         second, error = connect()
         second.close()
         assert error == (errno.ECONNREFUSED if is_taken else 0)
+
+
+def test_multicast_dns_passes_a_unit_because_other_programs_share_its_port():
+    group, root = "224.0.0.251", "unified" if Path("/sys/fs/cgroup/unified").exists() else "."
+    unit = UnitPorts(cgroup=Cgroup(path=root, level=0, inode=1), closes_others=True)  # it has every socket
+    with hosts(2) as (host, peer), host.entered(), ExitStack() as stack:
+        run_nft("-f", "-", script=unit_rules([unit], SIDECAR))
+        other, mdns = (stack.enter_context(socket.socket(type=socket.SOCK_DGRAM)) for _ in range(2))
+        other.bind(("0.0.0.0", 9000))
+        mdns.bind(("0.0.0.0", 5353))
+        membership = socket.inet_aton(group) + socket.inet_aton(host.address)
+        mdns.setsockopt(socket.IPPROTO_IP, socket.IP_ADD_MEMBERSHIP, membership)
+        with peer.entered(), socket.socket(type=socket.SOCK_DGRAM) as sender:
+            sender.bind((peer.address, 0))
+            sender.sendto(b"closed", (group, 9000))
+            sender.sendto(b"closed", (host.address, 5353))
+            sender.sendto(b"query", (group, 5353))
+        assert select.select([other, mdns], [], [], 10)[0] == [mdns]
+        assert mdns.recv(16) == b"query"
 
 
 def test_a_host_with_units_receives_packets_from_a_router_without_an_ipv4_address():

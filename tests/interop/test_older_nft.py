@@ -15,7 +15,7 @@ from mesh.kubernetes.settings import Exclusions
 from mesh.kubernetes.workload import NodePort, Workload
 from mesh.model.egress import RoutedPorts
 from mesh.redirection import Redirection, nftables_script, redirection_of, table_name
-from mesh.workloads.container_rules import Reachability, container_rules
+from mesh.workloads.container_rules import Reachability, container_rules, hook_rules
 from mesh.workloads.labels import Labels
 from mesh.workloads.plain_rules import plain_rules
 from mesh.workloads.unit_rules import UnitPorts, no_cgroup, unit_rules
@@ -41,6 +41,7 @@ UNITS = [
         closes_others=True,
         guarded=(9000 + number,),
         peers=ADDRESSES,
+        blocked_networks=("10.0.0.0/8", "fd00::/8"),
         number=number,
         egress_mode=mode,
         routed_ports=ROUTED,
@@ -75,6 +76,8 @@ SCRIPTS = {
     "owned units": partial(unit_rules, UNITS, 999, resolvers=ADDRESSES, is_owned=True),
     "container": partial(container_rules, Labels(service="web"), reach=replace(REACH, egress_mode="observe")),
     "enforced egress": partial(container_rules, Labels(service="web"), reach=replace(REACH, egress_mode="enforce")),
+    "held container": partial(container_rules, Labels(service="web"), reach=REACH, is_held=True),
+    "hook": hook_rules,
     "redirection": partial(nftables_script, REDIRECTION),
     "redirection without fib": partial(nftables_script, REDIRECTION, addresses=ADDRESSES),
     "closed ports": partial(plain_rules, (80, 81)),
