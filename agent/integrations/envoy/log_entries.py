@@ -28,6 +28,7 @@ _SERVICE_ID: Final = re.compile(r"spiffe://([^/]+)/ns/default/dc/([a-z0-9_-]{1,6
 _SUBJECT: Final = re.compile(r"(?:UID=([^,]{1,253}),)?OU=([^,]{1,63}),O=Mesh workload")
 _RBAC_DENIAL: Final = "rbac_access_denied_matched_policy["
 _JWT_DENIAL: Final = "jwt_authn_access_denied"
+_INVALID_JWT: Final = "invalid JWT"  # no rule has decided, so it is neither an allowed nor a denied call
 _UPSTREAM_CONNECTED: Final = 1  # of the enum AccessLogType
 _PERIODIC: Final = (2, 5)  # TcpPeriodic and DownstreamPeriodic
 _METHODS: Final = ("*", "GET", "HEAD", "POST", "PUT", "DELETE", "CONNECT", "OPTIONS", "TRACE", "PATCH")  # by number
@@ -204,8 +205,9 @@ class EntryCounter:
 
     def _inbound(self, entry: Entry, caller: ServiceRef, service: str, *, http: bool) -> None:
         method, path = (_method(entry), _path(entry)) if http else ("", "")
-        is_allowed = not _denial(entry, http=http)
-        self._traffic.authorized(caller, service, method.encode(), path.encode(), allowed=is_allowed)
+        is_allowed = not (denial := _denial(entry, http=http))
+        if denial != _INVALID_JWT:
+            self._traffic.authorized(caller, service, method.encode(), path.encode(), allowed=is_allowed)
         if is_allowed:
             self._audit(entry, caller.name, service, http=http)
         if http and self._is_inbound and entry.common_properties.upstream_request_attempt_count:
@@ -230,9 +232,9 @@ class EntryCounter:
         traffic = self._traffic
         if http and entry.response.response_code.value:
             _count_request(traffic.edge("", traffic.service, http=True), entry)
-        if not _denial(entry, http=http):
+        if not (denial := _denial(entry, http=http)):
             self._audit(entry, "", traffic.service, http=http)
-        elif not _is_unadmitted(entry.common_properties):  # no rule decides an outside client's handshake
+        elif denial != _INVALID_JWT and not _is_unadmitted(entry.common_properties):  # no rule decides a handshake
             traffic.edge("", traffic.service, http=http).denied += 1
 
     def _audit(self, entry: Entry, caller: str, service: str, *, http: bool) -> None:
@@ -413,7 +415,7 @@ def _denial(entry: Entry, *, http: bool) -> str:
         return _rule(details.removeprefix(_RBAC_DENIAL).removesuffix("]"))
     if not http and _is_unadmitted(entry.common_properties):
         return "intentions"
-    return "invalid JWT" if details.startswith(_JWT_DENIAL) else ""
+    return _INVALID_JWT if details.startswith(_JWT_DENIAL) else ""
 
 
 def _audited_rule(entry: Entry, *, http: bool) -> str:

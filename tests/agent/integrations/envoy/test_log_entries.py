@@ -65,6 +65,16 @@ def test_an_edge_gateway_counts_a_denied_connection_but_no_failed_handshake():
     assert graph("edge", DENIED, unverified) == [("", "out", 0, 0, 1)]
 
 
+@pytest.mark.parametrize("log_name", ["inbound", "edge"])
+def test_an_invalid_jwt_does_not_count_as_a_denial_by_a_rule(log_name):
+    traffic = ExternalTraffic(lambda: 0.0)
+    counter = EntryCounter(GATEWAY, TARGETS, log_name, traffic, RepeatedLog(logging.getLogger()))
+    for details in ("jwt_authn_access_denied{Jwt_is_expired}", "rbac_access_denied_matched_policy[none]"):
+        fields = {"common_properties": mtls("dc1"), "response": {"response_code_details": details}}
+        counter.count([from_dict("envoy.data.accesslog.v3.HTTPAccessLogEntry", fields)], http=True)
+    assert sum(row.counts.denied for row in traffic.shown().rows) == 1
+
+
 def test_a_terminating_gateway_counts_a_denial_for_its_linked_service():
     assert graph("meshed", mtls("dc1") | DENIED) == [("web", "db", 0, 0, 1)]
 
