@@ -142,3 +142,15 @@ def test_the_notice_of_an_unreachable_agent_clears_without_a_matching_request(br
         visit.wait_text("The agent is unreachable")
         visit.page.unroute("**/v1/mesh/tap*")
         visit.page.get_by_text("The agent is unreachable").wait_for(state="detached")
+
+
+def test_a_response_that_was_cut_short_is_not_the_proxys_own(browser, mesh):
+    code = """({ decisions }, [Status, Details]) =>
+        JSON.stringify(decisions({}, { records: { outbound: { Service: "web", Status, Details, Flags: "" } } }))"""
+    cut = ["downstream_remote_disconnect", "upstream_reset_after_response_started{remote_reset}", "stream_idle_timeout"]
+    with browser.visit(mesh.agent.url) as visit:
+        visit.open("requests")
+        for details in cut:
+            assert "sent the status 200, but the call ended" in visit.run("core/decisions.js", code, [200, details])
+        for reply in ([200, "direct_response"], [504, "stream_idle_timeout"]):
+            assert f"responded itself with {reply[0]}" in visit.run("core/decisions.js", code, reply)

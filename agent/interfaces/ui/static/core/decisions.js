@@ -41,6 +41,9 @@ function isLocalReply({ Status, Details }) {
 
 /** @param {TapRecord} record */
 function localReply({ Status, Details, Flags }) {
+  // The details also name what ended a response that had begun, whose status is then the application's.
+  const endedEarly = /^downstream_|after_response_started/.test(Details) || (Status < 400 && /timeout|revoked|outdated|^http\d\./.test(Details));
+  if (Status && endedEarly) return ` sent the status ${Status}, but the call ended early (${visible(Details)}).`;
   const cause = Details || Flags;
   return `${Status ? ` responded itself with ${Status}` : " reached no instance"}${cause ? ` (${visible(cause)})` : ""}.`;
 }
