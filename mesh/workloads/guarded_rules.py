@@ -62,7 +62,9 @@ def guard_chains(units: Sequence[GuardedUnit], from_sidecar: str) -> str:
             f"{_UDP} reject",
             _REJECT,
         )
-        + regular_chain("other_udp_ports", "ct direction reply return", f"{_IS_SHARED_MULTICAST} return", *_udp_rules(units))
+        + regular_chain(
+            "other_udp_ports", "ct direction reply return", f"{_IS_SHARED_MULTICAST} return", *_udp_rules(units)
+        )
         + regular_chain("other_ports", *_rules([unit for unit in units if unit.listeners]))
     )
 

@@ -229,7 +229,7 @@ def _expand(bus: SystemdBus, names: Iterable[str]) -> list[str]:
 
 
 def _read_settings(bus: SystemdBus, units: Iterable[str], properties: Iterable[str]) -> dict[str, dict[str, str]]:
-    """Read the same properties of units. systemd adds the address filters of a unit's slices, but does not show that."""
+    """Read the same properties of units, with the address filters that systemd adds from their slices."""
     found = _read(bus, dict.fromkeys(units, properties))
     slices = {unit: enclosing_slices(values.get("Slice", "")) for unit, values in found.items()}
     filters = _read(bus, {name: ("Id", *_ADDRESS_FILTER) for names in slices.values() for name in names})
