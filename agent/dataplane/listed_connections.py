@@ -96,7 +96,7 @@ class ListedConnections:
         self._rest: Iterator[_Row] = iter(())
         self._page: list[_Row] = []
         self._delayed: dict[object, _Delayed] = {}  # by `_Row.key`
-        self._admitted: int | None = None  # `_count_admitted` when the list began; None after the notification
+        self._admitted: set[tuple[int, int]] | None = None  # when the list began; None after the notification
         self._is_incomplete = False  # it has left out something whose inputs were not known yet
 
     # ---- listing
@@ -144,12 +144,14 @@ class ListedConnections:
                 elif handler.tls is not None:
                     yield _Row(None, handler)
 
-    def _count_admitted(self) -> int:
-        return sum([one.metrics.requests + one.relays_admitted for one in self._acceptors()])
+    def _count_admitted(self) -> set[tuple[int, int]]:
+        """Return the calls of each used acceptor. In a sum, the release of one could hide a new call of another."""
+        used = [one for one in self._acceptors() if one.metrics.requests or one.relays_admitted]
+        return {(one.target.metrics.number, one.metrics.requests + one.relays_admitted) for one in used}
 
     def has_admitted(self) -> bool:
         """Return True, once for each list, if that list may lack a call. Call this every second."""
-        if self._admitted is None or (not self._is_incomplete and self._admitted == self._count_admitted()):
+        if self._admitted is None or (not self._is_incomplete and self._count_admitted() <= self._admitted):
             return False
         self._admitted = None
         return True
