@@ -10,7 +10,7 @@ last configuration when its agent disconnects.
 | `Reconfigure(change)` | as `Configure`, for the sidecars that have changed |
 | `Ping()` | `Pong(...)` |
 | `Ping(reconnects=True)` | `Ack(version)` |
-| `Stats()` | `StatsReply(prometheus)` |
+| `Stats(continues)` | `StatsReply(page, ...)`: the next page of its metrics |
 | `Drain(deadline_s, ...)` | `Ack(version)`, then it stops accepting, finishes open requests, and exits |
 | `Retain(agent_code, ...)` | `Ack(version)`, then it drains without a deadline (`mesh.proxy.retention`) |
 | `Adopt(keys)` and sockets | `Ack(version)`: the next configuration uses them for its matching listeners |
@@ -109,7 +109,9 @@ class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
 
 class Stats(msgspec.Struct, frozen=True, tag=True):
-    """A request for the worker's metrics."""
+    """A request for the first page of the worker's metrics, or with `continues` for the next one."""
+
+    continues: bool = False
 
 
 class Drain(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -270,12 +272,22 @@ class Pong(msgspec.Struct, frozen=True, tag=True):  # positional: the end-to-end
         return f"Pong(pid={self.pid}, config_version={self.config_version}, draining={self.draining})"
 
 
-class StatsReply(msgspec.Struct, frozen=True, tag=True):
-    """All metrics as Prometheus text, with traced requests as bucket exemplars (`telemetry.metrics`)."""
+class MetricPage(msgspec.Struct, frozen=True, kw_only=True):
+    """Samples by the metric's name, each with an index into `labels`. Samples of the same series are to be summed."""
 
-    prometheus: str
+    labels: list[dict[str, str]] = []
+    scalars: dict[str, list[tuple[int, int | float]]] = {}
+    vectors: dict[str, list[tuple[int, tuple[int | float, ...]]]] = {}  # see `telemetry.metrics.columns_of`
+
+
+class StatsReply(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A page of samples, of traced requests as bucket exemplars (`telemetry.metrics`), or of Istio's metrics."""
+
+    page: MetricPage | None = None
+    has_more: bool = False
+    prometheus: str = ""  # a worker of PREVIOUS sends all samples as this text
     examples: dict[str, tuple[str, float, float]] = {}
-    istio: list[Increase] = []  # since the previous reply
+    istio: list[Increase] = []  # since the previous reading
 
 
 class HandoverReply(msgspec.Struct, frozen=True, tag=True):

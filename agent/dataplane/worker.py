@@ -78,7 +78,7 @@ from agent.system.net.steering import spread
 from agent.system.sandbox.client import start_helper
 from agent.system.ticks import tick_after
 from agent.system.worker_code import worker_code
-from mesh.errors import ConfigError, LimitExceeded, MeshError, Unreachable
+from mesh.errors import ConfigError, MeshError, Unreachable
 from mesh.proxy.scaling import QUIET_STRAIN
 
 _LOG = logging.getLogger("mesh.dataplane")
@@ -367,7 +367,7 @@ class Worker:
                     encoded, sockets = frame(self._failure(request, error)), ()
                 self._follow_agent()
                 await self._send(frames, encoded, sockets)
-                if is_final:
+                if self._responder.metric_pages.is_final if isinstance(request, Stats) else is_final:
                     self._shutdown.was_read(request)
         finally:
             frames.discard()
@@ -384,8 +384,6 @@ class Worker:
                 return self._responder.adopt(keys, frames.take(len(keys))), ()
             case Handover(offset=offset):
                 return self._responder.hand_over(offset)
-            case Stats():
-                return await self._responder.statistics(), ()
             case Usage():
                 self._subscriber = frames
                 return UsageReply(self._tables.idle_times()), ()
@@ -408,7 +406,7 @@ class Worker:
     def _failure(self, query: Query, error: Exception) -> Nack:
         """Log a failed query, and return its reply. Not even a bug in a query may end the worker's connections."""
         name = type(query).__name__
-        reason = str(error) if isinstance(error, LimitExceeded) else "".join(traceback.format_exception(error))
+        reason = str(error) if isinstance(error, MeshError) else "".join(traceback.format_exception(error))
         self._reactor.repeats.warning(f"query {name}", "this proxy worker cannot reply to %s: %s", name, reason)
         return Nack(self._tables.config.version, repr(error), has_failed=True)
 

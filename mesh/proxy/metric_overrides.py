@@ -24,6 +24,7 @@ def overridden[Value](
     if not overrides:
         yield from samples
         return
+    original, applied, result = dict[str, str](), dict[str, str](), dict[str, str]()
     for name, labels, value in samples:
         family = name.rpartition("_")[0] if name.endswith(("_bucket", "_sum", "_count")) else name
         disabled, changes = False, dict[str, str]()
@@ -31,5 +32,9 @@ def overridden[Value](
             if one.families is None or family in one.families:
                 disabled = disabled if one.disabled is None else one.disabled
                 changes.update(one.labels)
-        if not disabled:
-            yield name, {key: text for key, text in (labels | changes).items() if text or key not in changes}, value
+        if disabled:
+            continue
+        if labels is not original or changes != applied:  # samples that share their labels keep sharing them
+            original, applied = labels, changes
+            result = {key: text for key, text in (labels | changes).items() if text or key not in changes}
+        yield name, result, value

@@ -32,7 +32,7 @@ from tests.support import crashes
 from tests.support.agents.brokers import BrokerProcess
 from tests.support.agents.clusters import until
 from tests.support.agents.processes import READY_S, gone, is_alive
-from tests.support.agents.workers import Authority
+from tests.support.agents.workers import Authority, metrics_text
 from tests.support.crashes.logs import log_file
 from tests.support.host import namespaces
 from tests.support.host.loopback import free_ports, loopback_address
@@ -135,7 +135,7 @@ async def test_all_workers_share_the_traffic_and_enforce_what_configure_has_retu
         await supervisor.configure(host.config(default_allow=False))
         assert await host.statuses(40) == {403}
         await supervisor.configure(host.config())
-    shares = [_accepted(await worker.statistics()) for worker in supervisor.workers]
+    shares = [_accepted(await metrics_text(worker)) for worker in supervisor.workers]
     assert len(shares) == 2
     assert all(share > 0 for share in shares)
     assert "\nmesh_workers 2\n" in await supervisor.stats()
@@ -454,9 +454,9 @@ def _shrink_soon(monkeypatch):
 
 
 async def _all_accept(host, supervisor) -> bool:
-    before = {worker: _accepted(await worker.statistics()) for worker in supervisor.workers}
+    before = {worker: _accepted(await metrics_text(worker)) for worker in supervisor.workers}
     assert await host.statuses(60) == {200}
-    return all([_accepted(await worker.statistics()) > count for worker, count in before.items()])
+    return all([_accepted(await metrics_text(worker)) > count for worker, count in before.items()])
 
 
 @pytest.mark.usefixtures("patient_scaling")
@@ -641,8 +641,8 @@ async def test_each_socket_that_the_broker_has_kept_gets_a_worker_and_connection
         await supervisor.configure(WorkerConfig(0, (replace(web, network_namespace="pod", mtls_on_host=True), api)))
         await host.all_ready(supervisor, count)
         assert {get(host.address, OUTBOUND, peer=peer)[0] for peer in waiting} == {200}
-        before = {worker: _accepted(await worker.statistics()) for worker in supervisor.workers}
+        before = {worker: _accepted(await metrics_text(worker)) for worker in supervisor.workers}
         with pod.entered():
             assert {get(host.address, OUTBOUND)[0] for _ in range(40)} == {200}
-        assert all([_accepted(await worker.statistics()) > former for worker, former in before.items()])
+        assert all([_accepted(await metrics_text(worker)) > former for worker, former in before.items()])
         assert supervisor.starts == count

@@ -69,7 +69,7 @@ class Sender:
         self.headers = headers
         self.is_host_allowed = not self._over_loopback or host_allowed(self.authority, self._settings.allowed_hosts)
         self.names_enterprise = not ENTERPRISE_HEADERS.isdisjoint(headers)
-        self.takes_gzip = accepts_gzip(head)
+        self.takes_gzip = accepts_gzip(head.header(b"accept-encoding") or b"")
         self.token = _token_in(headers)
         if not self.token and is_published(self.authority, self._settings.allowed_hosts):
             self.token = ANONYMOUS_SECRET  # the agent's default token is not for the public

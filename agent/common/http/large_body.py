@@ -13,7 +13,7 @@ from agent.system.slices import run_sliced
 from mesh.model.slices import Sliced, batches
 
 _STEP_BYTES = 64 * 1024
-_GZIP_FORMAT = 16 + zlib.MAX_WBITS
+GZIP_FORMAT = 16 + zlib.MAX_WBITS
 
 
 class LargeBody:
@@ -59,7 +59,7 @@ def wrap_body(start: bytes, body: LargeBody, end: bytes) -> Sliced[LargeBody]:
 
 
 def _compress(data: bytes) -> Sliced[bytes]:
-    out, compressor = io.BytesIO(), zlib.compressobj(1, zlib.DEFLATED, _GZIP_FORMAT)
+    out, compressor = io.BytesIO(), zlib.compressobj(1, zlib.DEFLATED, GZIP_FORMAT)
     for start in range(0, len(data), _STEP_BYTES):
         out.write(compressor.compress(data[start : start + _STEP_BYTES]))
         yield

@@ -10,7 +10,6 @@ import msgspec
 from agent.common.http.messages import JSON_TYPE, ApiResponse, text_response
 from mesh.errors import CODE_HEADER, Code
 from mesh.http.fields import Headers, http_date, tokens
-from mesh.http.head import RequestHead
 
 GZIP_BYTES_MIN = 1024  # smaller responses fit in one packet anyway
 GZIP_IN_THREAD_BYTES = 256 * 1024  # a larger body is compressed and sent in slices
@@ -89,9 +88,9 @@ def not_found(path: str) -> ApiResponse:
     return text_response(f"Invalid URL path: {hint}\n", status=404)
 
 
-def accepts_gzip(head: RequestHead) -> bool:
+def accepts_gzip(accept_encoding: bytes) -> bool:
     """Return whether the client accepts gzip (RFC 9110 section 12.5.3)."""
-    for member in tokens(head.header(b"accept-encoding") or b""):
+    for member in tokens(accept_encoding):
         coding, _, weight = member.partition(b";")
         if coding.strip() in (b"gzip", b"*"):
             return weight.replace(b" ", b"") not in (b"q=0", b"q=0.0", b"q=0.00", b"q=0.000")

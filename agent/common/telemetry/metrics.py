@@ -10,6 +10,7 @@ import time
 from collections import defaultdict, deque
 from collections.abc import Awaitable, Callable, Iterable, Iterator, Mapping
 from contextlib import contextmanager
+from itertools import chain
 from typing import Annotated, Literal, TypedDict
 
 from agent.common.telemetry.names import MetricNames
@@ -267,15 +268,15 @@ class Metrics:
             lines += [f"# TYPE {family} {kind}", *rows]
         return "".join(f"{line}\n" for line in lines)
 
-    async def exposition(self) -> str:
+    async def exposition(self) -> Iterable[str]:
         """Return the agent's own metrics as Prometheus text. This has the same signature as in `MergedMetrics`."""
-        return self.prometheus_text()
+        return [self.prometheus_text()]
 
 
 class MergedMetrics:
     """An exporter of the agent's own metrics together with those of its proxy worker processes."""
 
-    def __init__(self, metrics: Metrics, worker_text: Callable[[], Awaitable[str]]) -> None:
+    def __init__(self, metrics: Metrics, worker_text: Callable[[], Awaitable[Iterable[str]]]) -> None:
         """Create the exporter. `worker_text` is a function that returns the proxy workers' metrics as Prometheus text.
 
         If that function raises MeshError, only the agent's own metrics are exported.
@@ -287,13 +288,13 @@ class MergedMetrics:
         """Return the response body of /v1/agent/metrics in Consul's JSON format, which omits the workers' metrics."""
         return self._metrics.json_form()
 
-    async def exposition(self, *, with_hostname: bool = True) -> str:
-        """Return the agent's and the workers' metrics as Prometheus text."""
+    async def exposition(self, *, with_hostname: bool = True) -> Iterable[str]:
+        """Return the agent's and the workers' metrics as Prometheus text, in pieces of whole lines."""
         text = self._metrics.prometheus_text(with_hostname=with_hostname)
         try:
-            return text + await self._worker_text()
+            return chain([text], await self._worker_text())
         except MeshError:
-            return text
+            return [text]
 
 
 def _add(aggregates: dict[MetricKey, _Aggregate], key: MetricKey, value: float) -> None:

@@ -1,6 +1,6 @@
 """Conversion to OpenMetrics, the format that Prometheus prefers. It adds exemplars to latency histograms."""
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Iterator, Mapping
 
 OPENMETRICS = "application/openmetrics-text"
 CONTENT_TYPE = f"{OPENMETRICS}; version=1.0.0; charset=utf-8"
@@ -8,16 +8,21 @@ CONTENT_TYPE = f"{OPENMETRICS}; version=1.0.0; charset=utf-8"
 Example = tuple[str, float, float]  # an exemplar: trace ID, milliseconds, Unix time
 
 
-def as_openmetrics(text: str, examples: Mapping[str, Example]) -> str:
-    """Convert Prometheus text to OpenMetrics. `examples` maps a histogram bucket (name and labels) to its exemplar."""
-    lines: list[str] = []
-    for line in text.splitlines():
-        if line.startswith("# TYPE "):
-            lines.append(_type(*line.split(" ")[2:4]))
+def as_openmetrics(pieces: Iterable[str], examples: Mapping[str, Example]) -> Iterator[str]:
+    """Convert pieces of Prometheus text. `examples` maps a histogram bucket (name and labels) to its exemplar."""
+    for piece in pieces:
+        if "# TYPE " in piece or (examples and "_bucket{" in piece):
+            yield "".join([f"{_converted(line, examples)}\n" for line in piece.removesuffix("\n").split("\n")])
         else:
-            example = examples.get(line.rpartition(" ")[0]) if "_bucket{" in line else None
-            lines.append(line if example is None else f"{line} {_shown(example)}")
-    return "".join(f"{line}\n" for line in (*lines, "# EOF"))
+            yield piece
+    yield "# EOF\n"
+
+
+def _converted(line: str, examples: Mapping[str, Example]) -> str:
+    if line.startswith("# TYPE "):
+        return _type(*line.split(" ")[2:4])
+    example = examples.get(line.rpartition(" ")[0])
+    return line if example is None else f"{line} {_shown(example)}"
 
 
 def _type(family: str, kind: str) -> str:

@@ -5,7 +5,7 @@ import logging
 import os
 import socket
 import time
-from collections.abc import AsyncIterator
+from collections.abc import AsyncIterator, Iterable, Iterator
 
 import trio
 
@@ -27,6 +27,7 @@ from agent.dataplane.control import (
     HoldReply,
     ListConnections,
     ListPairs,
+    MetricPage,
     Nack,
     Observed,
     ObservedReply,
@@ -39,6 +40,7 @@ from agent.dataplane.control import (
     Reply,
     ReportHold,
     Retain,
+    Stats,
     StatsReply,
     Tap,
     TapReply,
@@ -51,12 +53,12 @@ from agent.dataplane.process.retainer import Retainer
 from agent.dataplane.process.shutdown import Shutdown
 from agent.dataplane.silent_peers import review_silent_peers
 from agent.dataplane.tables import Tables
-from agent.dataplane.telemetry.exposition import Exposition
-from agent.dataplane.telemetry.metrics import Sample
+from agent.dataplane.telemetry.metrics import Compact, Sample
 from agent.system.sandbox.client import has_lost_helper
 from agent.system.worker_code import own_build, worker_code
-from mesh.errors import ConfigError, LimitExceeded
+from mesh.errors import ConfigError, LimitExceeded, ProtocolError
 from mesh.proxy.description import Refusal
+from mesh.proxy.istio_metrics import Increase
 from mesh.proxy.resources import apply_change
 from mesh.proxy.sidecar_config import ConfigChange, ListenerKey, WorkerConfig
 from mesh.traffic_metrics.memory import Shown
@@ -64,11 +66,14 @@ from mesh.traffic_metrics.memory import Shown
 _LOG = logging.getLogger("mesh.dataplane")
 
 SAMPLES_AT_ONCE = 500  # about 2 ms of work
+PAGE_SAMPLES = 2000  # likewise, for compact samples
+PAGE_ROWS = 250  # of exemplars, or of Istio's increases
 
 SimpleRequest = (
     Configure
     | Reconfigure
     | Ping
+    | Stats
     | Observed
     | ListPairs
     | ReportHold
@@ -98,6 +103,7 @@ class Responder:
         self._shutdown = shutdown
         self._build = own_build(code or worker_code())
         self.retainer = Retainer(tables, shutdown)
+        self.metric_pages = MetricPages(tables, shutdown, self.retainer)
         self._started_at = trio.current_time()
         self._rejected: Refusal | None = None  # the last rejected configuration
 
@@ -115,6 +121,10 @@ class Responder:
                     self._tables.tickets.adopt(secret, trio.current_time())
                 self._tables.adopt_host_secret(host_secret)
                 return self._pong()
+            case Stats(continues=continues):
+                if not continues:
+                    self.metric_pages.begin(self._own_samples())
+                return self.metric_pages.next_reply()
             case ListPairs():
                 return PairsReply(ages_s=self._tables.pair_ages())
             case ReportHold(proxy_id=proxy_id):
@@ -202,19 +212,6 @@ class Responder:
         self._rejected = Refusal(version, reason, time.time())
         return Nack(version, reason)
 
-    async def statistics(self) -> StatsReply:
-        """Return all metrics. This yields to traffic, because thousands of targets take too long for one turn."""
-        exposition, unused = Exposition(), self.retainer.unused()
-        async for batch in self.sample_batches():
-            exposition.add(batch)
-        parts: list[str] = []
-        for part in exposition.parts():
-            parts.append(part)
-            await trio.lowlevel.checkpoint()
-        reply = StatsReply("".join(parts), self._tables.examples(), self._tables.take_istio_metrics())
-        self.retainer.release(unused)  # the reply has their final counters
-        return reply
-
     async def sample_batches(self) -> AsyncIterator[tuple[Sample, ...]]:
         """Yield all samples in batches, and let other tasks run between them."""
         yield tuple(self._own_samples())
@@ -250,3 +247,58 @@ class Responder:
             ("mesh_worker_handler_faults", {}, self._reactor.faults),
             ("mesh_worker_connections_open", {}, self._tables.open_connections),
         ]
+
+
+class MetricPages:
+    """The agent's current reading of the metrics, in pages, so that no reply or pause grows with the host.
+
+    The configuration may change between two pages.
+    """
+
+    def __init__(self, tables: Tables, shutdown: Shutdown, retainer: Retainer) -> None:
+        self.is_final = False  # the agent has read all pages since the counters stopped changing
+        self._tables = tables
+        self._shutdown = shutdown
+        self._retainer = retainer
+        self._replies: Iterator[StatsReply] = iter(())
+        self._istio: list[Increase] = []  # what an abandoned reading has left goes into the next one
+
+    def begin(self, own: Iterable[Compact]) -> None:
+        """Start a new reading, with the samples of the process itself."""
+        self.is_final, self._replies = False, self._read(own)
+
+    def next_reply(self) -> StatsReply:
+        """Return the next page. Raises ProtocolError if no reading is in progress."""
+        if (reply := next(self._replies, None)) is None:
+            raise ProtocolError("no reading of the metrics is in progress")
+        return reply
+
+    def _read(self, own: Iterable[Compact]) -> Iterator[StatsReply]:
+        is_final, unused = self._shutdown.is_over, self._retainer.unused()
+        samples = itertools.chain(own, self._tables.compact_samples())
+        while (page := page_of(itertools.islice(samples, PAGE_SAMPLES))).labels:
+            yield StatsReply(page=page, has_more=True)
+        for examples in itertools.batched(self._tables.examples(), PAGE_ROWS, strict=False):
+            yield StatsReply(examples=dict(examples), has_more=True)
+        self._istio = self._istio or self._tables.take_istio_metrics()
+        while len(self._istio) > PAGE_ROWS:
+            increases, self._istio = self._istio[:PAGE_ROWS], self._istio[PAGE_ROWS:]
+            yield StatsReply(istio=increases, has_more=True)
+        increases, self._istio = self._istio, []
+        self._retainer.release(unused)  # the pages had their final counters
+        self.is_final = is_final
+        yield StatsReply(istio=increases)
+
+
+def page_of(samples: Iterable[Compact]) -> MetricPage:
+    """Return a page of samples. Consecutive samples with the same object as labels share an entry."""
+    page, previous, index = MetricPage(), None, -1
+    for name, labels, value in samples:
+        if labels is not previous:
+            previous, index = labels, index + 1
+            page.labels.append(labels)
+        if isinstance(value, tuple):
+            page.vectors.setdefault(name, []).append((index, value))
+        else:
+            page.scalars.setdefault(name, []).append((index, value))
+    return page

@@ -7,18 +7,29 @@ from agent.dataplane.downstream.detection import DetectingAcceptor
 from agent.dataplane.downstream.http_acceptor import HttpAcceptor
 from agent.dataplane.downstream.transparent import TransparentAcceptor
 from agent.dataplane.telemetry.exposition import sample_name
-from agent.dataplane.telemetry.metrics import Example, Sample
-from mesh.proxy.metric_overrides import overridden
+from agent.dataplane.telemetry.metrics import CLASS_LABEL, Compact, Example, Sample, flattened, is_classed
+from mesh.proxy.metric_overrides import MetricOverride, overridden
 
 
-def samples_of(acceptors: Sequence[Acceptor]) -> Iterator[Sample]:
+def samples_of(acceptors: Sequence[Acceptor]) -> Iterator[Compact]:
     """Yield every counter of the listeners and their targets. The configuration may change between two samples."""
     for acceptor in acceptors:
-        yield from overridden(_traffic_samples(acceptor), acceptor.stats.metric_overrides)
+        samples, overrides = _traffic_samples(acceptor), acceptor.stats.metric_overrides
+        yield from overridden(_split_classes(samples, overrides), overrides) if overrides else samples
     yield from _security_samples(acceptors)
 
 
-def _traffic_samples(acceptor: Acceptor) -> Iterator[Sample]:
+def _split_classes(samples: Iterable[Compact], overrides: Sequence[MetricOverride]) -> Iterator[Compact]:
+    """Flatten the vectors of response classes whose label an override changes."""
+    changed = [one.families for one in overrides if CLASS_LABEL in dict(one.labels)]
+    for sample in samples:
+        if changed and is_classed(sample[0]) and any(one is None or sample[0] in one for one in changed):
+            yield from flattened([sample])
+        else:
+            yield sample
+
+
+def _traffic_samples(acceptor: Acceptor) -> Iterator[Compact]:
     http = acceptor.http if isinstance(acceptor, DetectingAcceptor) else acceptor
     if isinstance(http, HttpAcceptor):
         http.scan_unfinished()
@@ -53,11 +64,9 @@ def _security_samples(acceptors: Iterable[Acceptor]) -> list[Sample]:
     return [(name, dict(pairs), value) for (name, pairs), value in sums.items()]
 
 
-def examples_of(acceptors: Iterable[Acceptor]) -> dict[str, Example]:
-    """Return the last traced request of each latency bucket, by the name of the bucket's series."""
-    return {
-        sample_name(name, labels): example
-        for acceptor in acceptors
-        for target in acceptor.router.targets.values()
-        for name, labels, example in overridden(target.metrics.examples(), acceptor.stats.metric_overrides)
-    }
+def examples_of(acceptors: Sequence[Acceptor]) -> Iterator[tuple[str, Example]]:
+    """Yield the last traced request of each latency bucket, with the name of the bucket's series."""
+    for acceptor in acceptors:
+        for target in [one for one in acceptor.router.targets.values() if one.metrics.latency.examples]:
+            for name, labels, example in overridden(target.metrics.examples(), acceptor.stats.metric_overrides):
+                yield sample_name(name, labels), example

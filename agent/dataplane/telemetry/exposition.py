@@ -1,19 +1,20 @@
-"""Prometheus text exposition, generated in pieces so that thousands of targets do not stall a worker."""
+"""The Prometheus text format, version 0.0.4. It is generated in pieces, so that no scrape is ever in memory whole."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from functools import lru_cache
-from itertools import islice
 
-from agent.dataplane.telemetry.metrics import Sample
+from agent.dataplane.telemetry.metrics import Vector, columns_of, is_classed
 
-LINES_AT_ONCE = 1000  # less than a millisecond of work
-SERIES_MAX = 200_000  # per response; further series are counted in mesh_metrics_series_dropped
+Labels = tuple[tuple[str, str], ...]  # sorted
+Scalars = dict[str, dict[Labels, int | float]]  # by the metric's name
+Vectors = dict[str, dict[Labels, Vector]]
+
+LINES_AT_ONCE = 500  # less than a millisecond of work
 
 _GAUGES = (
     "_active", "_allocated", "_heap_size", "_healthy", "_total_gauge", "_live", "_uptime", "membership_total", "_open",
-    "_ejected",
+    "_ejected", "mesh_workers",
 )  # fmt: skip
-_DROPPED = "mesh_metrics_series_dropped"
 
 
 @lru_cache(16_384)
@@ -29,9 +30,12 @@ def forget_labels() -> None:
 
 def sample_name(name: str, labels: dict[str, str]) -> str:
     """Format a series as `name{label="value",...}`, with sorted labels."""
-    if not labels:
-        return name
-    return f"{name}{{{','.join([_pair(key, labels[key]) for key in sorted(labels)])}}}"
+    return name + _braced(sorted(labels.items()))
+
+
+def _braced(labels: Iterable[tuple[str, str]]) -> str:
+    text = ",".join([_pair(key, value) for key, value in labels])
+    return f"{{{text}}}" if text else ""
 
 
 def is_gauge(name: str) -> bool:
@@ -39,43 +43,42 @@ def is_gauge(name: str) -> bool:
     return name.endswith(_GAUGES)
 
 
-@lru_cache(1024)
-def _family(name: str) -> tuple[str, str]:
-    """Return the name and type of a sample's metric family."""
-    if name.endswith(("_bucket", "_sum", "_count")):
-        return name.rpartition("_")[0], "histogram"
-    return name, "gauge" if is_gauge(name) else "counter"
+def prometheus_text(scalars: Scalars, vectors: Vectors) -> Iterator[str]:
+    """Yield the text of all series in pieces of whole lines, sorted by metric."""
+    texts: dict[Labels, str] = {}  # many metrics have the same labels
+    for name in sorted(scalars.keys() | vectors.keys()):
+        is_histogram = name in vectors and not is_classed(name)
+        yield f"# TYPE {name} {'histogram' if is_histogram else 'gauge' if is_gauge(name) else 'counter'}\n"
+        yield from _scalar_lines(name, scalars.get(name, {}), texts)
+        yield from _vector_lines(name, vectors.get(name, {}))
 
 
-class Exposition:
-    """Samples grouped by metric family. `counters` holds the values by series name, including the labels.
+def _scalar_lines(name: str, series: Mapping[Labels, int | float], texts: dict[Labels, str]) -> Iterator[str]:
+    lines: list[str] = []
+    for labels, value in series.items():
+        text = texts.get(labels)
+        if text is None:
+            text = texts[labels] = _braced(labels)
+        lines.append(f"{name}{text} {value:.15g}\n")
+        if len(lines) >= LINES_AT_ONCE:
+            yield "".join(lines)
+            lines = []
+    yield "".join(lines)
 
-    Samples with the same name and labels are summed, because a sidecar may reach one service through several listeners.
-    """
 
-    def __init__(self) -> None:
-        self.counters: dict[str, float] = {}
-        self._kinds: dict[str, str] = {}
-        self._families: dict[str, dict[str, None]] = {}  # each family's series, in order
-
-    def add(self, samples: Iterable[Sample]) -> None:
-        """Add samples."""
-        for name, labels, value in samples:
-            family, kind = _family(name)
-            if len(self.counters) >= SERIES_MAX and name != _DROPPED:
-                self.counters[_DROPPED] = self.counters.get(_DROPPED, 0.0) + 1.0
-                continue
-            shown = sample_name(name, labels)
-            self.counters[shown] = self.counters.get(shown, 0.0) + value
-            self._kinds[family] = kind
-            self._families.setdefault(family, {})[shown] = None
-
-    def parts(self) -> Iterator[str]:
-        """Yield the Prometheus text format, version 0.0.4, in batches of lines."""
-        for family in sorted(self._families):
-            yield f"# TYPE {family} {self._kinds[family]}\n"
-            names = iter(self._families[family])
-            while lines := [f"{shown} {self.counters[shown]:.15g}\n" for shown in islice(names, LINES_AT_ONCE)]:
-                yield "".join(lines)
-        if _DROPPED in self.counters:
-            yield f"# TYPE {_DROPPED} counter\n{_DROPPED} {self.counters[_DROPPED]:.15g}\n"
+def _vector_lines(name: str, series: Mapping[Labels, Vector]) -> Iterator[str]:
+    columns = [(name + suffix, _pair(label, text) if label else "") for suffix, label, text in columns_of(name)]
+    varying = columns_of(name)[0][1]
+    lines: list[str] = []
+    for labels, values in series.items():
+        before = "".join([f"{_pair(key, text)}," for key, text in labels if key < varying])
+        after = "".join([f",{_pair(key, text)}" for key, text in labels if key > varying])
+        for (shown, pair), value in zip(columns, values, strict=True):
+            if pair:
+                lines.append(f"{shown}{{{before}{pair}{after}}} {value:.15g}\n")
+            else:
+                lines.append(f"{shown}{_braced(labels)} {value:.15g}\n")
+        if len(lines) >= LINES_AT_ONCE:
+            yield "".join(lines)
+            lines = []
+    yield "".join(lines)

@@ -3,6 +3,9 @@
 Names and labels match the queries of dashboards for Envoy under Consul. Counters are plain attributes, created once per
 listener and target, so a request costs a few integer additions. No label takes its values from requests. Labels from
 the configuration (routes, endpoints) are bounded, and the excess is counted under `other`.
+
+Most series are buckets and response classes. Each such group is one `Compact` sample with a `Vector` of values, from
+the worker to the agent's response, so that its labels are handled once.
 """
 
 import itertools
@@ -36,7 +39,39 @@ OTHER = "other"
 STALL_AGES_S: Final = (5, 60, 600)  # the labels of the gauge of stalled requests
 
 Sample = tuple[str, dict[str, str], float]
+Vector = tuple[int | float, ...]  # a value for each of the `columns_of` its metric
+Compact = tuple[str, dict[str, str], int | float | Vector]
 Example = tuple[str, float, float]  # an exemplar: trace ID, milliseconds, Unix time
+Column = tuple[str, str, str]  # a suffix for the metric's name, and a label with its value, which may be empty
+
+CLASS_LABEL: Final = "envoy_response_code_class"
+_CLASS_COLUMNS: Final[tuple[Column, ...]] = tuple([("", CLASS_LABEL, str(number)) for number in range(1, 6)])
+_HISTOGRAM_COLUMNS: Final[tuple[Column, ...]] = (
+    *[("_bucket", "le", str(bound).removesuffix(".0")) for bound in LATENCY_BOUNDS_MS],
+    ("_bucket", "le", "+Inf"),
+    ("_sum", "", ""),
+    ("_count", "", ""),
+)
+
+
+def is_classed(name: str) -> bool:
+    """Return whether a metric counts responses by class. The other metrics with vectors are histograms."""
+    return name.endswith("_rq_xx")
+
+
+def columns_of(name: str) -> tuple[Column, ...]:
+    """Return the series that a vector of this metric stands for."""
+    return _CLASS_COLUMNS if is_classed(name) else _HISTOGRAM_COLUMNS
+
+
+def flattened(samples: Iterable[Compact]) -> Iterator[Sample]:
+    """Yield a sample for each series."""
+    for name, labels, value in samples:
+        if isinstance(value, tuple):
+            for (suffix, label, text), number in zip(columns_of(name), value, strict=True):
+                yield name + suffix, {**labels, label: text} if label else labels, float(number)
+        else:
+            yield name, labels, float(value)
 
 
 class Histogram:
@@ -57,17 +92,13 @@ class Histogram:
     def exemplified(self, name: str, labels: dict[str, str]) -> Iterator[tuple[str, dict[str, str], Example]]:
         """Yield the exemplar of each bucket that has one, with the name and labels of `samples`."""
         for bucket, example in tuple(self.examples.items()):
-            bound = str(LATENCY_BOUNDS_MS[bucket]) if bucket < len(LATENCY_BOUNDS_MS) else "+Inf"
-            yield f"{name}_bucket", {**labels, "le": bound.removesuffix(".0")}, example
+            suffix, label, bound = _HISTOGRAM_COLUMNS[bucket]
+            yield name + suffix, {**labels, label: bound}, example
 
-    def samples(self, name: str, labels: dict[str, str]) -> Iterator[Sample]:
-        """Yield the cumulative buckets, the sum and the count."""
-        seen = 0
-        for bound, count in zip((*map(str, LATENCY_BOUNDS_MS), "+Inf"), self.counts, strict=True):
-            seen += count
-            yield f"{name}_bucket", {**labels, "le": bound.removesuffix(".0")}, seen
-        yield f"{name}_sum", labels, self.total_ms
-        yield f"{name}_count", labels, seen
+    def samples(self, name: str, labels: dict[str, str]) -> Compact:
+        """Return the cumulative buckets, the sum and the count."""
+        buckets = list(itertools.accumulate(self.counts))
+        return name, labels, (*buckets, self.total_ms, buckets[-1])
 
 
 _GRPC_CODES = frozenset(b"%d" % code for code in range(17))
@@ -137,13 +168,11 @@ class RouteMetrics:
         self.classes = [0] * 6
         self.latency = Histogram()
 
-    def samples(self, labels: dict[str, str]) -> Iterator[Sample]:
+    def samples(self, labels: dict[str, str]) -> Iterator[Compact]:
         """Yield samples named like those of an Envoy route with a `stat_prefix`."""
         yield "envoy_vhost_route_upstream_rq_total", labels, sum(self.classes)
-        for number in range(1, 6):
-            classed = {**labels, "envoy_response_code_class": str(number)}
-            yield "envoy_vhost_route_upstream_rq_xx", classed, self.classes[number]
-        yield from self.latency.samples("envoy_vhost_route_upstream_rq_time", labels)
+        yield "envoy_vhost_route_upstream_rq_xx", labels, tuple(self.classes[1:])
+        yield self.latency.samples("envoy_vhost_route_upstream_rq_time", labels)
 
 
 class ListenerMetrics:
@@ -221,7 +250,7 @@ class ListenerMetrics:
         for name in [name for name in self.routes if name not in names and name != OTHER]:
             del self.routes[name]
 
-    def samples(self, protocol: str) -> Iterator[Sample]:
+    def samples(self, protocol: str) -> Iterator[Compact]:
         """Yield samples named like those of an Envoy listener whose filter is `http`, `tcp` or `both`."""
         prefix = "public_listener" if self.labels["direction"] == "inbound" else self.labels["upstream"]
         base = {key: value for key, value in self.labels.items() if key not in ("direction", "upstream")}
@@ -252,12 +281,10 @@ class ListenerMetrics:
         yield "envoy_http_downstream_cx_protocol_error", http, self.protocol_errors
         yield "envoy_http_downstream_cx_idle_timeout", http, self.idle_timeouts
         yield "envoy_http_rbac_denied", http, self.denied
-        for number in range(1, 6):
-            classed = {**http, "envoy_response_code_class": str(number)}
-            yield "envoy_http_downstream_rq_xx", classed, self.classes[number]
-            yield "envoy_listener_http_downstream_rq_xx", classed, self.classes[number]
+        yield "envoy_http_downstream_rq_xx", http, tuple(self.classes[1:])
+        yield "envoy_listener_http_downstream_rq_xx", http, tuple(self.classes[1:])
         yield "envoy_http_downstream_rq_rx_reset", http, self.classes[0]
-        yield from self.latency.samples("envoy_http_downstream_rq_time", http)
+        yield self.latency.samples("envoy_http_downstream_rq_time", http)
         yield "envoy_http_downstream_rq_rx_bytes", http, self.bytes_received
         yield "envoy_http_downstream_rq_tx_bytes", http, self.bytes_sent
         by_flag: dict[str, int] = {}
@@ -441,15 +468,13 @@ class TargetMetrics:
             count = sum([now - one >= age_s for one in starts])
             yield "mesh_target_stalled_active", {**self.labels, "min_age_seconds": str(age_s)}, count
 
-    def samples(self) -> Iterator[Sample]:
+    def samples(self) -> Iterator[Compact]:
         """Yield samples named like those of an Envoy cluster."""
         labels = self.labels
         yield "envoy_cluster_upstream_rq_total", labels, self.requests
         yield "envoy_cluster_upstream_rq_active", labels, self.active
-        for number in range(1, 6):
-            classed = {**labels, "envoy_response_code_class": str(number)}
-            yield "envoy_cluster_upstream_rq_xx", classed, self.classes[number]
-        yield from self.latency.samples("envoy_cluster_upstream_rq_time", labels)
+        yield "envoy_cluster_upstream_rq_xx", labels, tuple(self.classes[1:])
+        yield self.latency.samples("envoy_cluster_upstream_rq_time", labels)
         yield "envoy_cluster_upstream_cx_total", labels, self.connections
         yield "envoy_cluster_upstream_cx_active", labels, self.connections_active
         yield "envoy_cluster_upstream_cx_connect_fail", labels, self.connect_failures

@@ -7,7 +7,7 @@ of each. The expensive decisions wait for the agent's next poll, which also make
 from collections.abc import Iterator
 from typing import Final
 
-from agent.dataplane.telemetry.metrics import Histogram, Sample
+from agent.dataplane.telemetry.metrics import Compact, Histogram
 from mesh.authz.observed import SAMPLE_BYTES_MAX, path_template
 from mesh.proxy.success import is_error, request_outcome
 from mesh.traffic_metrics.counts import Counts, trimmed
@@ -179,7 +179,7 @@ class RouteTable:
             if fits and self._size < 2 * TEMPLATES_MAX // 3:
                 self._add(group, template, counter)
 
-    def samples(self, labels: dict[str, str]) -> Iterator[Sample]:
+    def samples(self, labels: dict[str, str]) -> Iterator[Compact]:
         """Yield the totals up to the last poll, if they are exported."""
         for row in self._totals if self.is_exported else ():
             of_route, latency = {**labels, "method": row.key[0], "route": row.key[1]}, Histogram()
@@ -187,4 +187,4 @@ class RouteTable:
             latency.total_ms = row.total_ms
             yield "mesh_route_requests_total", of_route, row.counts.requests
             yield "mesh_route_failures_total", of_route, row.counts.failed
-            yield from latency.samples("mesh_route_rq_time", of_route)
+            yield latency.samples("mesh_route_rq_time", of_route)

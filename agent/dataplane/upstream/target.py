@@ -8,7 +8,7 @@ from agent.dataplane.downstream.accepted import Accepted
 from agent.dataplane.io.connection import Connection
 from agent.dataplane.io.reactor import Reactor, Timer
 from agent.dataplane.io.resolver import Names
-from agent.dataplane.telemetry.metrics import ENDPOINTS_MAX, Sample, TargetMetrics
+from agent.dataplane.telemetry.metrics import ENDPOINTS_MAX, Compact, Sample, TargetMetrics
 from agent.dataplane.upstream.bound_channel import Bindings, BoundChannel, has_own_connection, reject_handshake
 from agent.dataplane.upstream.caller_endpoints import CallerEndpoints
 from agent.dataplane.upstream.channel import HttpChannel
@@ -717,7 +717,7 @@ class PooledTarget(TargetBase, ExchangeTarget):
 
     # ---- statistics
 
-    def samples(self) -> Iterator[Sample]:
+    def samples(self) -> Iterator[Compact]:
         """Yield the target's counters and gauges."""
         metrics, breaker = self.metrics, self.breaker
         metrics.active = breaker.requests

@@ -75,7 +75,7 @@ class Drainer:
         with trio.CancelScope(shield=True):
             async with worker.counting:  # a reply that is on its way cannot be repeated
                 worker.client.close()
-        await self._metrics.retire_increase(worker)
+        await self._metrics.retire(worker.metrics)
         await self._replaced.add(worker)
 
     def _request_for(self, worker: Worker) -> Drain | Retain:

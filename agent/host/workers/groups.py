@@ -6,6 +6,7 @@ program that has no key yet, so no worker inherits the keys of another group or 
 
 from collections.abc import Callable, Iterator
 from functools import partial
+from itertools import chain
 from pathlib import Path
 
 import trio
@@ -113,15 +114,15 @@ class HostWorkers:
         """True if `workers` has every worker that accepts connections."""
         return all(one.is_complete for one in (self.sidecars, *self._gateways))
 
-    async def stats(self, envoys: ExternalTraffic | None = None) -> str:
-        """Return the workers' merged metrics as Prometheus text, and with `envoys` also Istio's. Raises Unreachable."""
+    async def stats(self, envoys: ExternalTraffic | None = None) -> Iterator[str]:
+        """Return the workers' Prometheus text in pieces, and with `envoys` also Istio's metrics. Raises Unreachable."""
         starts = self._former_starts + sum(one.starts for one in (self.sidecars, *self._gateways))
         text = await self.metrics.collect(self.workers, starts, self.replaced)
-        return text if envoys is None else text + await self.metrics.istio_text(self.workers, envoys)
+        return text if envoys is None else chain(text, await self.metrics.istio_text(self.workers, envoys))
 
     def examples(self) -> dict[str, Example]:
         """Return the OpenMetrics exemplars (sample traces) from the last `stats` call, by histogram bucket."""
-        return {name: example for worker in self.workers for name, example in worker.examples.items()}
+        return {name: example for worker in self.workers for name, example in worker.metrics.examples.items()}
 
     async def replace_workers(self) -> int:
         """Replace the workers of every group, and return their number. See `WorkerSupervisor.replace_workers`."""

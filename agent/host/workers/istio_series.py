@@ -72,23 +72,27 @@ class IstioSeries:
         self._series = {name: series for name, series in self._series.items() if series.reporter in reporters}
 
     def lines(self) -> Iterator[str]:
-        """Yield the Prometheus text."""
-        previous = ""
-        for name, series in sorted(self._series.items()):
-            family, values = name.partition("{")[0], series.values
-            if family != previous:
-                previous = family
-                yield f"# TYPE {family} {'counter' if len(values) == 1 else 'histogram'}\n"
-            if len(values) == 1:
-                yield f"{name} {values[0]:.15g}\n"
-                continue
-            labels = name.removeprefix(family)
-            opening = f"{labels[:-1]}," if labels else "{"
-            for bound, count in zip(_BOUNDS, accumulate(values[:-1]), strict=True):
-                yield f'{family}_bucket{opening}le="{bound}"}} {count:.15g}\n'
-            yield f"{family}_sum{labels} {values[-1]:.15g}\n{family}_count{labels} {sum(values[:-1]):.15g}\n"
-        if self._series:
-            yield f"# TYPE mesh_istio_overflow_total counter\nmesh_istio_overflow_total {self._overflows:.15g}\n"
+        """Return the Prometheus text of the current totals, in pieces."""
+        return _lines(dict(self._series), self._overflows)
+
+
+def _lines(by_name: dict[str, _Series], overflows: float) -> Iterator[str]:
+    previous = ""
+    for name, series in sorted(by_name.items()):
+        family, values = name.partition("{")[0], series.values
+        if family != previous:
+            previous = family
+            yield f"# TYPE {family} {'counter' if len(values) == 1 else 'histogram'}\n"
+        if len(values) == 1:
+            yield f"{name} {values[0]:.15g}\n"
+            continue
+        labels = name.removeprefix(family)
+        opening = f"{labels[:-1]}," if labels else "{"
+        for bound, count in zip(_BOUNDS, accumulate(values[:-1]), strict=True):
+            yield f'{family}_bucket{opening}le="{bound}"}} {count:.15g}\n'
+        yield f"{family}_sum{labels} {values[-1]:.15g}\n{family}_count{labels} {sum(values[:-1]):.15g}\n"
+    if by_name:
+        yield f"# TYPE mesh_istio_overflow_total counter\nmesh_istio_overflow_total {overflows:.15g}\n"
 
 
 def _named(key: SeriesKey, metrics: list[list[float]]) -> dict[str, list[float]]:

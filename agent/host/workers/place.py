@@ -11,7 +11,6 @@ from pathlib import Path
 import trio
 from msgspec.structs import replace
 
-from agent.common.telemetry.openmetrics import Example
 from agent.dataplane.control import (
     CONNECTIONS_PROTOCOL,
     PROTOCOL,
@@ -25,18 +24,16 @@ from agent.dataplane.control import (
     Ping,
     Pong,
     Reconfigure,
-    Reply,
     Retain,
-    Stats,
-    StatsReply,
 )
 from agent.dataplane.descriptors import SOCKETS_PER_FRAME_MAX
 from agent.dataplane.io.sockets import BACKLOG
 from agent.host.workers.control_client import ControlClient
 from agent.host.workers.grants import Grants
+from agent.host.workers.metrics_reader import MetricsReader
+from agent.host.workers.series import Series
 from agent.host.workers.socket_table import SocketTable
 from mesh.errors import LimitExceeded, Unreachable
-from mesh.proxy.istio_metrics import Increase
 from mesh.proxy.resources import difference, listener_changes
 from mesh.proxy.retention import Build, RetentionStatus
 from mesh.proxy.scaling import Report
@@ -48,8 +45,6 @@ CALL_TIMEOUT_S = 5.0  # for calls whose failure does not affect the worker
 HUNG_S = 20.0  # a worker that is silent for this long is replaced, unless it is starved (`mesh.progress`)
 SIDECARS_AT_ONCE = 128
 CONFIGURE_TIMEOUT_S = HUNG_S
-# Requests for the metrics of a worker of PREVIOUS. Once retained, it drops its unused proxies even in one that fails.
-TEXT_FAILURES_MAX = 3
 
 
 @dataclass(eq=False)
@@ -61,14 +56,12 @@ class Worker:
     held: set[ListenerKey] = field(default_factory=set)
     serving: bool = False  # it has a configuration
     config: WorkerConfig | None = None  # the last configuration that this agent sent
-    last_statistics: str = ""
-    examples: dict[str, Example] = field(default_factory=dict)  # exemplars for `last_statistics`
+    metrics: MetricsReader = field(default_factory=MetricsReader)
     failure: str = ""  # why it is being replaced, if it has stopped responding
     is_released: bool = False  # left to the next agent, so a call that this agent's stop interrupts is no failure
     grants: Grants | None = None
     pong: Pong | None = None  # its latest status
     report: Report | None = None
-    istio: list[Increase] = field(default_factory=list)  # received, and not yet in the totals
     is_draining: bool = False  # so the end of its control connection is no failure
     is_retained: bool = False  # see `mesh.proxy.retention`
     unconfirmed: Drain | Retain | None = None  # repeated on its next control connection
@@ -76,8 +69,6 @@ class Worker:
     drains_until_s: float | None = None  # Unix time, if it is known
     upgraded_to: Build | None = None  # this agent's build, if the worker was found running another one
     counting: trio.Lock = field(default_factory=trio.Lock)  # keeps the replies to `Count` in order
-    text_failures: int = 0  # in a row
-    retired_statistics: str = ""  # the part of its metrics that is in the totals of exited workers
 
     @property
     def build(self) -> Build | None:
@@ -206,30 +197,10 @@ class Worker:
         _LOG.error("killing proxy worker process %d, unless it has exited: %s", self.pid, reason)
         self.client.kill()
 
-    async def statistics(self) -> str:
-        """Return the worker's metrics as Prometheus text. Raises Unreachable."""
-        with trio.CancelScope(shield=True):  # the worker reports each increase only once
-            is_previous = self.pong is not None and self.pong.protocol < PROTOCOL
-            reply = await (self._request_text() if is_previous else self.client.call(Stats(), timeout_s=CALL_TIMEOUT_S))
-        if isinstance(reply, StatsReply):
-            self.last_statistics, self.examples = reply.prometheus, reply.examples
-            self.istio += reply.istio
-        return self.last_statistics
-
-    async def _request_text(self) -> Reply:
-        """Request the metrics of a worker of PREVIOUS, which disconnects if they exceed the frame limit."""
-        client = self.client
-        if self.text_failures >= TEXT_FAILURES_MAX or client.over.is_set():
-            raise Unreachable(f"the metrics of worker {self.pid} cannot be read")
-        client.is_at_risk = True
-        try:
-            reply = await client.call(Stats(), timeout_s=CALL_TIMEOUT_S)
-        except Unreachable:
-            self.text_failures += 1
-            client.close()  # the next connection ends the request, behind which pings would wait
-            raise
-        self.text_failures, client.is_at_risk = 0, False
-        return reply
+    async def statistics(self) -> Series:
+        """Read and return the worker's metrics. Raises Unreachable or LimitExceeded."""
+        is_previous = self.pong is not None and self.pong.protocol < PROTOCOL
+        return await self.metrics.read(self.client, CALL_TIMEOUT_S, is_previous=is_previous)
 
 
 @dataclass(eq=False)
@@ -240,7 +211,7 @@ class WorkerSlot:
     worker: Worker | None = None
     predecessor: Worker | None = None  # an outdated, draining or failed worker that serves until `worker` is ready
     path: Path | None = None  # control socket of the slot's last worker
-    last_statistics: str = ""  # that worker's last metrics
+    last_metrics: MetricsReader | None = None  # of that worker
     is_extra: bool = False  # added to a group that already listens, and has not served yet
 
     @property

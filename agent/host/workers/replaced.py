@@ -62,7 +62,7 @@ class ReplacedWorkers:
     async def add(self, worker: Worker) -> None:
         """Watch a worker that has stopped accepting, under a record of its own."""
         if self._nursery is not None:
-            own = replace(worker, held=set(), config=None, istio=[], failure="", is_draining=True)
+            own = replace(worker, held=set(), config=None, failure="", is_draining=True)
             await self._nursery.start(self._keep, own)
 
     async def drain(self, worker: Worker, request: Drain) -> None:
@@ -118,7 +118,7 @@ class ReplacedWorkers:
                 with suppress(LimitExceeded, Unreachable):
                     await worker.statistics()
                     counted = connections
-                    await self._metrics.retire_increase(worker)
+                    await self._metrics.retire(worker.metrics)
                 await self._metrics.count(worker)
             with trio.move_on_after(PING_INTERVAL_S):
                 await worker.client.over.wait()

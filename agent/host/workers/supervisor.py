@@ -267,7 +267,7 @@ class WorkerSupervisor:
 
     async def stats(self) -> str:
         """Return all workers' merged metrics as Prometheus text, or "" without workers. Raises Unreachable."""
-        return await self._metrics.collect(self.workers, self._starts, self.replaced)
+        return "".join(await self._metrics.collect(self.workers, self._starts, self.replaced))
 
     async def dismiss(self) -> None:
         """Drain the workers for good, including those of a previous agent, and stop. Their counters are kept."""
@@ -406,9 +406,9 @@ class WorkerSupervisor:
         backoff = Backoff(RESTART_S_MIN, RESTART_S_MAX, self._rng, steady_s=STEADY_S)
         while not self._stopping or (place.is_extra and not backoff.failures):
             worker = place.worker or await self._adoption.reconnect(place, nursery)
-            if worker is None:
-                await self._metrics.retire(place.last_statistics)
-            place.last_statistics = ""
+            if worker is None and place.last_metrics is not None:
+                await self._metrics.retire(place.last_metrics)
+            place.last_metrics = None
             if worker is None and self._configurator.accepted is None:
                 self._subscribers.tell()
                 await self._wait_wanted(place)
@@ -478,7 +478,7 @@ class WorkerSupervisor:
                 self._wake_waiters()
             last, place.worker = place.worker or worker, None
             if place.predecessor is None or not place.predecessor.failure:  # otherwise the drainer takes its metrics
-                place.last_statistics = last.last_statistics
+                place.last_metrics = last.metrics
             for one in {last, worker} - {place.predecessor}:
                 one.client.close()
 

@@ -47,7 +47,7 @@ class MetricsPort:
     ) -> None:
         self._config, self._runtime, self._judge = config, runtime, judge
         self._metrics, self._examples = metrics, examples
-        self._scraping = trio.Lock()  # a scrape costs every worker time, and its text can have tens of megabytes
+        self._scraping = trio.Lock()  # a scrape costs every worker time
         self._configured = self._server(config.ports.metrics, "ports.metrics")
         self._cluster_port = PORT_OFF
         self._serving = trio.CancelScope()  # ends when the cluster's port changes

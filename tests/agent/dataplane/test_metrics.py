@@ -12,7 +12,6 @@ from msgspec.structs import replace
 from opentelemetry.proto.collector.metrics.v1.metrics_service_pb2 import ExportMetricsServiceRequest
 
 from agent.dataplane.control import Ack
-from agent.dataplane.telemetry.exposition import Exposition, sample_name
 from agent.dataplane.telemetry.metrics import (
     ENDPOINTS_MAX,
     FLAGS_MAX,
@@ -22,6 +21,7 @@ from agent.dataplane.telemetry.metrics import (
     Histogram,
     ListenerMetrics,
     TargetMetrics,
+    flattened,
 )
 from agent.dataplane.telemetry.otlp_metrics import MetricsExport, encode_metrics, interval_from_environment
 from tests.support.host.deadlines import DEADLINE_S
@@ -63,25 +63,6 @@ def test_combined_flags_are_counted_separately():
     assert counted == {"URX": 1, "UF": 2}
 
 
-def test_the_text_groups_samples_by_metric_and_reports_overflow(monkeypatch):
-    monkeypatch.setattr("agent.dataplane.telemetry.exposition.SERIES_MAX", 3)
-    exposition = Exposition()
-    exposition.add([("b", {"x": 'a"\n\\'}, 1.0), ("a_active", {}, 2.0)])
-    exposition.add([("b", {}, 3.0), ("c", {}, 1.0), ("d", {}, 1.0)])
-    assert "".join(exposition.parts()) == (
-        '# TYPE a_active gauge\na_active 2\n# TYPE b counter\nb{x="a\\"\\n\\\\"} 1\nb 3\n'
-        "# TYPE mesh_metrics_series_dropped counter\nmesh_metrics_series_dropped 2\n"
-    )
-    assert exposition.counters[sample_name("b", {})] == 3.0
-
-
-def test_counts_of_several_listeners_for_one_service_add_up():
-    exposition = Exposition()
-    for value in (2.0, 3.0):
-        exposition.add([("b", {"x": "y"}, value)])
-    assert "".join(exposition.parts()) == '# TYPE b counter\nb{x="y"} 5\n'
-
-
 @given(st.lists(st.floats(0, 4e6), max_size=50))
 def test_histograms_reach_otlp_as_they_are(latencies):
     import bisect
@@ -89,7 +70,7 @@ def test_histograms_reach_otlp_as_they_are(latencies):
     histogram = Histogram()
     for latency in latencies:
         histogram.observe(latency, bisect.bisect_left(LATENCY_BOUNDS_MS, latency))
-    samples = [*histogram.samples("h", {"a": "b"}), ("c_total", {"k": "v"}, 5.0), ("g_active", {}, 2.0)]
+    samples = [*flattened([histogram.samples("h", {"a": "b"})]), ("c_total", {"k": "v"}, 5.0), ("g_active", {}, 2.0)]
     request = ExportMetricsServiceRequest()
     request.ParseFromString(encode_metrics(samples, hostname="h1", started_ns=7))
     (scope,) = request.resource_metrics[0].scope_metrics
@@ -110,7 +91,7 @@ def test_histograms_reach_otlp_as_they_are(latencies):
 def test_two_sidecars_of_one_service_are_one_series_to_otlp():
     latencies = Histogram()
     latencies.observe(7.0, 3)
-    samples = [*latencies.samples("h", {"a": "b"}), ("c_total", {"a": "b"}, 5.0)]
+    samples = [*flattened([latencies.samples("h", {"a": "b"})]), ("c_total", {"a": "b"}, 5.0)]
 
     request = ExportMetricsServiceRequest()
     request.ParseFromString(encode_metrics(samples * 2, hostname="h1", started_ns=7))

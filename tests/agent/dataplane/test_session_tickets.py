@@ -15,6 +15,7 @@ from agent.system.runtime import Runtime
 from mesh.proxy.sidecar_config import TerminatedTls
 from mesh.traffic.edge import TlsOptions
 from tests.agent.dataplane.own_sidecars import AUTHORITY
+from tests.support.agents.workers import metrics_text
 from tests.support.gateways.gateway_listeners import Edge, browser, status
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.peers.external_servers import ExternalCa
@@ -64,7 +65,7 @@ async def test_a_session_resumes_with_each_of_four_workers(tmp_path, nursery):
     context = browser()
 
     async def accepted_by_each():
-        texts = [await worker.statistics() for worker in supervisor.workers]
+        texts = [await metrics_text(worker) for worker in supervisor.workers]
         lines = [line for text in texts for line in text.splitlines()]
         return [float(line.split()[-1]) for line in lines if line.startswith("mesh_gateway_connections_total")]
 

@@ -5,7 +5,7 @@ import time
 import pytest
 from msgspec.structs import replace
 
-from agent.dataplane.control import Count, Stats
+from agent.dataplane.control import Count
 from mesh.authz import source_rules
 from mesh.jwt.rules import TokenRule
 from mesh.model.intention import Intention
@@ -32,7 +32,7 @@ def test_an_invalid_jwt_is_rejected_and_a_missing_one_passes(pair):
     assert ask(client, b"/", bearer(token(at_s=now_s()))) == (200, b"hello")
     assert ask(client, b"/", bearer(token(at_s=now_s() - 1000))) == (401, b"Jwt is expired")
     assert ask(client, b"/", bearer(token(at_s=now_s(), aud="db"))) == (403, b"Audiences in Jwt are not allowed")
-    counted = pair.worker.ask(Stats()).prometheus
+    counted = pair.worker.metrics()
     assert 'mesh_inbound_bad_tokens_total{local_cluster="api",reason="Jwt is expired"} 1' in counted
 
 
@@ -44,7 +44,7 @@ def test_an_invalid_jwt_does_not_count_as_a_denial_by_a_rule(pair, default_allow
     assert ask(client, b"/", bearer(token(at_s=now_s() - 1000)))[0] == 401
     assert ask(client)[0] == (403 if denials else 200)
     assert sum(row.counts.denied for row in pair.worker.ask(Count()).shown.rows) == denials
-    lines = pair.worker.ask(Stats()).prometheus.splitlines()
+    lines = pair.worker.metrics().splitlines()
     assert sum(int(line.split()[-1]) for line in lines if line.startswith("envoy_http_rbac_denied")) == denials
 
 

@@ -16,7 +16,7 @@ from pathlib import Path
 import pytest
 from msgspec.structs import replace
 
-from agent.dataplane.control import Ack, Adopt, Configure, Drain, Handover, Nack, Pong, Reconfigure, Stats, frame
+from agent.dataplane.control import Ack, Adopt, Configure, Drain, Handover, Nack, Pong, Reconfigure, frame
 from mesh.authz.rules import SourceRule
 from mesh.proxy.sidecar_config import AccessLogConfig, ConfigChange, EndpointConfig, ListenerKey, WorkerConfig
 from tests.support.agents.processes import wait_until
@@ -273,7 +273,7 @@ def test_statistics_are_prometheus_text_with_the_names_that_dashboards_use(pair)
     hops = pair.hops()
     hops.serve()
     ask_once(hops)
-    text = pair.worker.ask(Stats()).prometheus
+    text = pair.worker.metrics()
     for name in (
         "envoy_listener_http_downstream_rq_xx", "envoy_http_downstream_rq_total", "envoy_cluster_upstream_rq_xx",
         "envoy_cluster_upstream_rq_total", "envoy_cluster_upstream_rq_time_bucket", "envoy_cluster_upstream_cx_active",

@@ -8,7 +8,8 @@ import trio
 from msgspec.structs import replace
 
 from agent.dataplane import called_ports
-from agent.dataplane.telemetry.exposition import Exposition
+from agent.dataplane.process.responder import page_of
+from agent.host.workers.series import Series
 from mesh.kubernetes.outsiders.rejections import Rejections
 from mesh.model.command import VirtualIpsBegin
 from tests.support.host.loopback import free_ports, loopback_address
@@ -282,8 +283,8 @@ async def test_the_proxies_counters_reveal_a_refused_port_and_an_outside_caller(
                 await stream.send_all(b"GET / HTTP/1.1\r\nHost: back\r\n\r\n")
                 with contextlib.suppress(trio.BrokenResourceError):
                     await stream.receive_some()
-        exposition = Exposition()
-        exposition.add(shop.mesh.tables.samples())
-    problems = Rejections().receive_metrics("".join(exposition.parts()), [workload])
+        series = Series()
+        series.add(page_of(shop.mesh.tables.compact_samples()))
+    problems = Rejections().receive_metrics("".join(series.text()), [workload])
     found = [(problem.reason, problem.port, problem.callers) for problem in problems]
     assert found == [("OutsideCallersCutOff", closed, ("127.0.0.1",)), ("PortRefused", closed, ())]

@@ -15,6 +15,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.control import REPLIES, Configure, Demand, Drain, Ping, Stats, frame
 from agent.host.workers.grants import Grants
+from agent.host.workers.series import Series
 from mesh.ca import authority
 from mesh.ca.leaf import create_csr
 from mesh.names import service_spiffe_id
@@ -115,6 +116,11 @@ class Authority:
         return config if in_process is None else transport.with_transport(config, in_process)
 
 
+async def metrics_text(worker):
+    """Return the Prometheus text of one of a supervisor's workers."""
+    return "".join((await worker.statistics()).text())
+
+
 class WorkerProcess:
     """`python -m agent.dataplane.worker` and our control connection to it."""
 
@@ -203,9 +209,17 @@ class WorkerProcess:
     def ping(self):
         return self.ask(Ping())
 
+    def metrics(self):
+        """Return the Prometheus text of all pages."""
+        series, reply = Series(), self.ask(Stats())
+        while reply.page is not None:
+            series.add(reply.page)
+            reply = self.ask(Stats(continues=True))
+        return "".join(series.text())
+
     def counters(self):
         """By name, labels folded in."""
-        lines = self.ask(Stats()).prometheus.splitlines()
+        lines = self.metrics().splitlines()
         return {name: float(value) for name, _, value in (line.rpartition(" ") for line in lines if line[0] != "#")}
 
     def counter(self, name):

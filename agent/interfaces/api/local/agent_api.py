@@ -3,7 +3,7 @@
 import os
 import platform
 import resource
-from collections.abc import Awaitable, Callable, Mapping, Sequence
+from collections.abc import Awaitable, Callable, Iterable, Mapping, Sequence
 from typing import Annotated, Protocol, TypedDict
 
 import trio
@@ -33,6 +33,7 @@ from mesh.coordinate import Coordinate
 from mesh.errors import Code, InvalidRequest, MeshError, Refused
 from mesh.gossip.members import STATUS_NUMBERS, Member
 from mesh.model.catalog import Node
+lazy from agent.common.http.streamed_text import streamed_text
 
 Statistics = Mapping[str, Mapping[str, str]]
 
@@ -59,11 +60,13 @@ class Gossip(Protocol):
     def statistics(self) -> dict[str, str]: ...
 
 
-def prometheus_response(request: ApiRequest, text: str, examples: Callable[[], Mapping[str, Example]]) -> ApiResponse:
-    """Return Prometheus text, converted to OpenMetrics with exemplars if the request accepts that."""
+def prometheus_response(
+    request: ApiRequest, text: Iterable[str], examples: Callable[[], Mapping[str, Example]]
+) -> ApiResponse:
+    """Stream Prometheus text, converted to OpenMetrics with exemplars if the request accepts that."""
     if OPENMETRICS in request.headers.get("accept", ""):
-        return ApiResponse(200, as_openmetrics(text, examples()).encode(), CONTENT_TYPE)
-    return ApiResponse(200, text.encode(), _PROMETHEUS_TYPE)
+        return streamed_text(request, as_openmetrics(text, examples()), CONTENT_TYPE)
+    return streamed_text(request, text, _PROMETHEUS_TYPE)
 
 
 class MetricsView(Protocol):
@@ -71,7 +74,7 @@ class MetricsView(Protocol):
 
     def json_form(self) -> MetricsForm: ...
 
-    async def exposition(self) -> str: ...
+    async def exposition(self) -> Iterable[str]: ...
 
 
 class GossipMember(TypedDict):

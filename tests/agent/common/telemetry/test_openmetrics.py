@@ -1,5 +1,7 @@
 """Metrics as OpenMetrics: the names stay, and a bucket leads to a trace."""
 
+import pytest
+
 from agent.common.telemetry.openmetrics import as_openmetrics
 
 TRACE = "ab" * 16
@@ -16,9 +18,10 @@ mesh_tcp_protocols_total{protocol="a b"} 1
 """
 
 
-def test_counters_get_a_type_that_fits_their_name_and_buckets_get_exemplars():
+@pytest.mark.parametrize("pieces", [[TEXT], ["", *TEXT.splitlines(keepends=True)]])
+def test_counters_get_a_type_that_fits_their_name_and_buckets_get_exemplars(pieces):
     examples = {'envoy_rq_time_bucket{le="+Inf"}': (TRACE, 7.25, 1700000000.5), "gone": ("cd" * 16, 1.0, 1.0)}
-    assert as_openmetrics(TEXT, examples).splitlines() == [
+    assert "".join(as_openmetrics(pieces, examples)).splitlines() == [
         "# TYPE envoy_rq_time histogram",
         'envoy_rq_time_bucket{le="5"} 1',
         f'envoy_rq_time_bucket{{le="+Inf"}} 2 # {{trace_id="{TRACE}"}} 7.25 1700000000.500',
@@ -33,4 +36,4 @@ def test_counters_get_a_type_that_fits_their_name_and_buckets_get_exemplars():
 
 
 def test_an_empty_exposition_is_valid():
-    assert as_openmetrics("", {}) == "# EOF\n"
+    assert "".join(as_openmetrics([""], {})) == "# EOF\n"

@@ -16,6 +16,7 @@ from agent.dataplane.control import (
     Configure,
     Drain,
     FrameReader,
+    MetricPage,
     Nack,
     Ping,
     Pong,
@@ -135,7 +136,8 @@ def chunked(data: bytes, rng: random.Random) -> list[bytes]:
     return [data[a:b] for a, b in itertools.pairwise(cuts)]
 
 
-REPLY_VALUES = [Ack(3), Nack(4, "port taken"), Pong(7, 1.5, 3, "1.0"), StatsReply("a 1\n")]
+PAGE = MetricPage(labels=[{"x": "y"}], scalars={"a": [(0, 1)]})
+REPLY_VALUES = [Ack(3), Nack(4, "port taken"), Pong(7, 1.5, 3, "1.0"), StatsReply(page=PAGE)]
 
 
 @settings(max_examples=100)

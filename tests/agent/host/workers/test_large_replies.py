@@ -4,13 +4,17 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from agent.dataplane.control import Describe, Ping
-from agent.host.workers.place import TEXT_FAILURES_MAX
+from agent.dataplane.control import Describe, Ping, Stats
+from agent.host.workers.metrics_reader import TEXT_FAILURES_MAX
+from agent.host.workers.previous_metrics import parse_series
 from mesh.errors import Unreachable
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
+from mesh.wire import WIRE_BYTES_MAX
 from tests.agent.host.workers.test_enforcer import denying
+from tests.agent.host.workers.test_retention import total
 from tests.agent.host.workers.upgraded_host import OUTBOUND, echoes
 from tests.support.agents.clusters import until
+from tests.support.agents.workers import metrics_text
 from tests.support.host.deadlines import DEADLINE_S
 from tests.tools.record_release import RELEASES
 
@@ -50,13 +54,61 @@ async def test_a_previous_worker_with_too_many_metrics_keeps_its_connections_unt
     async with host.agent("B") as workers:
         (worker,) = workers.replaced
         # The worker drops an unused proxy, and its metrics fit from then on.
-        await until(lambda: worker.text_failures == TEXT_FAILURES_MAX if is_in_use else worker.last_statistics)
+        await until(lambda: worker.metrics.text_failures == TEXT_FAILURES_MAX if is_in_use else worker.metrics.latest)
         await until(lambda: not worker.client.over.is_set())
         assert "larger than the wire limit" in previous.log.read_text()
-        assert "envoy_server_live 1" in await workers.stats()
+        assert "envoy_server_live 1" in "".join(await workers.stats())
         assert (worker.pid, worker.is_retained, worker.unconfirmed) == (previous.pid, True, None)
         assert await echoes(stream)
         await host.supervisor.configure(denying(usual))
         assert not await echoes(stream)
     await stream.aclose()
+    previous.process.kill()  # it would wait for a last reading
     await trio.to_thread.run_sync(previous.close)
+
+
+async def test_counters_continue_from_those_of_a_previous_worker(host):
+    web, api, idle = host.config.sidecars
+    host.config = replace(host.config, sidecars=(with_long_names(host, web, 60, 1), api, idle))  # several pages
+    previous = await host.start_worker_of(RELEASES[-1])
+    stream = await trio.open_tcp_stream(host.address, OUTBOUND)
+    assert await echoes(stream)
+    previous.connect()
+    text = previous.ask(Stats()).prometheus
+    previous.disconnect()
+    assert sorted("".join(parse_series(text).text()).splitlines()) == sorted(text.splitlines())
+    async with host.agent("B") as workers:
+        new, _pid = await host.connect()
+        own = await metrics_text(workers.workers[0])
+        assert series_names(own) >= series_names(text) - series_names(text, "mesh_")
+        merged = "".join(await workers.stats())
+        assert len(series_names(merged)) == sum(line[0] != "#" for line in merged.splitlines())
+        assert total(merged, "envoy_listener_downstream_cx_total") == 4
+        await new.aclose()
+    await stream.aclose()
+    previous.process.kill()
+    await trio.to_thread.run_sync(previous.close)
+
+
+def series_names(text, prefix=""):
+    return {line.rpartition(" ")[0] for line in text.splitlines() if line[0] != "#" and line.startswith(prefix)}
+
+
+async def test_a_worker_sends_more_metrics_than_fit_into_a_frame_to_concurrent_scrapes(host):
+    web, api, idle = host.config.sidecars
+    host.config = replace(host.config, sidecars=(web, api, with_long_names(host, idle, 100, 2500)))
+    async with host.agent() as workers:
+        stream, _pid = await host.connect()
+        sizes = []
+
+        async def scrape():
+            sizes.append(sum(len(piece) for piece in await workers.stats() if not piece.startswith("envoy_server")))
+
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(scrape)
+            nursery.start_soon(scrape)
+        assert sizes[0] == sizes[1] > WIRE_BYTES_MAX
+        with pytest.raises(Unreachable, match="no reading of the metrics is in progress"):
+            await workers.workers[0].client.call(Stats(continues=True), timeout_s=DEADLINE_S)
+        await workers.replace_workers()
+        assert await echoes(stream)

@@ -27,7 +27,7 @@ from tests.agent.host.workers.upgraded_host import OUTBOUND, RESPONSE, echoes
 from tests.support import crashes
 from tests.support.agents.clusters import until
 from tests.support.agents.processes import gone
-from tests.support.agents.workers import REPOSITORY, WorkerProcess
+from tests.support.agents.workers import REPOSITORY, WorkerProcess, metrics_text
 from tests.support.host.deadlines import DEADLINE_S
 from tests.tools.record_release import RELEASES, run_in_release
 
@@ -301,19 +301,19 @@ async def test_a_retained_worker_drops_unused_proxies_and_its_traffic_counts_unt
         await (await host.connect())[0].aclose()
     async with host.agent("B") as workers:
         (worker,) = workers.replaced
-        text = await workers.stats()
+        text = "".join(await workers.stats())
         description = (await worker.client.call(Describe(), timeout_s=DEADLINE_S)).description
         assert {certificate.service for certificate in description.certificates} == {"web", "api"}
         assert (total(text, "mesh_workers"), total(text, "mesh_worker_connections_open")) == (1, 2)
         assert total(text, "envoy_cluster_membership_total") == total(
-            await host.supervisor.workers[0].statistics(), "envoy_cluster_membership_total"
+            await metrics_text(host.supervisor.workers[0]), "envoy_cluster_membership_total"
         )
         (listener,) = await TrafficMemory(workers, replaced=lambda: workers.replaced).observed(60.0)
         assert [(edge.source, edge.open) for edge in listener.edges] == [("web", 1)]
         assert await echoes(stream)
         await stream.aclose()
         await gone(pid)
-        text = await workers.stats()
+        text = "".join(await workers.stats())
         assert total(text, "envoy_listener_downstream_cx_total") == 4
         assert total(text, "mesh_worker_connections_open") == 0
         await until(lambda: not replaced_rows(workers))

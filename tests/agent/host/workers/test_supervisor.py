@@ -21,7 +21,7 @@ from mesh.proxy.sidecar_config import ListenerKey, OutboundListener, TargetConfi
 from tests.support import crashes
 from tests.support.agents.clusters import until
 from tests.support.agents.processes import gone, is_alive
-from tests.support.agents.workers import Authority
+from tests.support.agents.workers import Authority, metrics_text
 from tests.support.crashes.logs import log_file
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import loopback_address
@@ -375,6 +375,6 @@ async def test_replacement_and_leave_during_a_ping_are_no_errors(tmp_path, nurse
         await supervisor.replace_workers()
         (successor,) = supervisor.workers
         reaper.append(successor.pid)
-        assert "envoy_server_live 1" in await successor.statistics()
+        assert "envoy_server_live 1" in await metrics_text(successor)
         await supervisor.stop(drain=True)
     assert [record.getMessage() for record in caplog.records if record.levelname in ("WARNING", "ERROR")] == []
