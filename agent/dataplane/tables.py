@@ -36,7 +36,7 @@ from agent.dataplane.telemetry.access_log import AccessLog, AccessLogs, log_cont
 from agent.dataplane.telemetry.collection import examples_of, samples_of
 from agent.dataplane.telemetry.filtered_logs import combined_log
 from agent.dataplane.telemetry.istio_counts import IstioCounts
-from agent.dataplane.telemetry.metrics import Example, ListenerMetrics, Sample
+from agent.dataplane.telemetry.metrics import Compact, Example, ListenerMetrics, Sample, flattened
 from agent.dataplane.telemetry.pairs import PairLog
 from agent.dataplane.telemetry.taps import Taps
 from agent.dataplane.telemetry.tracing import Tracer
@@ -850,11 +850,15 @@ class Tables:
         """Return the external hosts that transparent sidecars have connected to since the worker started."""
         return count_egress(self.usage.external, self._all_acceptors())
 
-    def examples(self) -> dict[str, Example]:
+    def examples(self) -> Iterator[tuple[str, Example]]:
         """Return the exemplars of the latency histograms."""
-        return examples_of(self._acceptors.values())
+        return examples_of(tuple(self._acceptors.values()))
 
     def samples(self) -> Iterator[Sample]:
+        """Return `compact_samples` with a sample for each series."""
+        return flattened(self.compact_samples())
+
+    def compact_samples(self) -> Iterator[Compact]:
         """Yield every counter of every listener and target. The configuration may change between two samples."""
         yield from samples_of(tuple(self._acceptors.values()))
         yield from self._gateways.samples()
