@@ -65,6 +65,9 @@ def test_an_upgrade_and_a_clients_rollback_fail_no_call_and_close_no_connection(
     client.require("touch /srv/app/start-old")
     assert_open(client, 6)
     with repeating(partial(call, server), partial(call, client)) as results:
+        status, output = server.run(INSTALL)
+        assert (bool(status), "its callers begin to appear as 192.0.0.171" in output) == (True, True), output
+        server.require(re.findall(r"first server: (.* -accept)", output)[0])
         for host in (server, client):
             install(host, INSTALL, RELEASE)
             assert_open(client, 6)
