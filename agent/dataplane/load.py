@@ -36,7 +36,7 @@ class LoadMeter:
         if is_used:
             self._used_at = now
         handlers = reactor.handlers() if 0 < connections < CONNECTIONS_MAX else ()
-        relays = {one.number for one in handlers if isinstance(one, TcpAccepted) and one.is_relaying}
+        relays = {one.number for one in handlers if isinstance(one, TcpAccepted) and _may_carry_load(one)}
         self.load = Load(
             busy_share=min(share, self._busy_share),
             connections=connections,
@@ -53,6 +53,12 @@ class LoadMeter:
         used_bytes = min(self._memory_bytes, reactor.capacity.memory_needed(reactor.sockets))
         self._memory_bytes = max(usable_memory_bytes() // reactor.workers, used_bytes)
         reactor.capacity.resize(client_descriptors_max(), self._memory_bytes)
+
+
+def _may_carry_load(accepted: TcpAccepted) -> bool:
+    """Return False for the connections that pile up at a frozen server. A new worker would not know them as failed."""
+    is_stuck = accepted.awaits_response and (accepted.has_given_up or accepted.has_stalled)
+    return accepted.is_relaying and not is_stuck
 
 
 def _busy_s() -> tuple[float, float]:

@@ -40,6 +40,7 @@ class Counted(msgspec.Struct, frozen=True, array_like=True):
     counts: Counts
     open: int = 0
     stalled: Stalled = NONE_STALLED
+    open_failed: int = 0  # the part of `open` that has already counted as failed
 
     @property
     def key(self) -> tuple[int, str, str]:
@@ -186,6 +187,14 @@ class Memory:
         total: Counter[Edge] = Counter()
         for row in chain.from_iterable(self._open.values()):
             total[row.source, row.destination, row.protocol] += row.open
+        return total
+
+    @property
+    def open_failed(self) -> Counter[Edge]:
+        """The part of `open` that has already counted as failed."""
+        total: Counter[Edge] = Counter()
+        for row in chain.from_iterable(self._open.values()):
+            total[row.source, row.destination, row.protocol] += row.open_failed
         return total
 
     @property

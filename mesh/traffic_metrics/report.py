@@ -52,6 +52,7 @@ class EdgeMetrics(msgspec.Struct, frozen=True, array_like=True):
     received_rate: float = 0.0
     stalled: Stalled = NONE_STALLED
     trend: Trend = Trend()  # only for a window of one minute
+    open_failed: int = 0  # the part of `open` that has already counted as failed
 
 
 class Silent(msgspec.Struct, frozen=True, array_like=True):
@@ -108,13 +109,17 @@ def build_report(memory: Memory, asked: MetricsRequest) -> TrafficMetrics:
         service = fold(asked.service)
         return TrafficMetrics(minutes=memory.minutes(service), recorded_from=memory.recorded_from(service))
     covered_s, counts = memory.window(asked.window_s)
-    covered_s, still_open, stalled = covered_s or math.inf, memory.open, memory.stalled
+    covered_s, still_open, open_failed, stalled = covered_s or math.inf, memory.open, memory.open_failed, memory.stalled
     edges = []
     for edge, last_at_s in memory.last_at.items():
         found = counts.get(edge, NOTHING)
         byte_rates = found.bytes_sent / covered_s, found.bytes_received / covered_s
         rate, hung = found.requests / covered_s, stalled.get(edge, NONE_STALLED)
-        edges.append(EdgeMetrics(*edge, rate, found, last_at_s, still_open[edge], *byte_rates, hung))
+        edges.append(
+            EdgeMetrics(
+                *edge, rate, found, last_at_s, still_open[edge], *byte_rates, hung, open_failed=open_failed[edge]
+            )
+        )
     edges.sort(key=lambda one: -one.counts.requests - one.open)
     return TrafficMetrics(tuple(edges[:EDGES_MAX]), instances=memory.instances(asked.window_s))
 
@@ -246,7 +251,7 @@ def shown_counts(edge: EdgeMetrics) -> Counts:
     counts = edge.counts
     requests = max(counts.requests, counts.denied)  # callers without a sidecar appear only as denials
     if counts.failed and edge.protocol == "tcp":  # connections from before the window can fail in it
-        requests = max(requests, counts.failed + edge.open)
+        requests = max(requests, counts.failed + edge.open - edge.open_failed)
     return counts if requests == counts.requests else replace(counts, requests=requests)
 
 
@@ -280,4 +285,5 @@ def _sum(one: EdgeMetrics, other: EdgeMetrics) -> EdgeMetrics:
         one.received_rate + other.received_rate,
         one.stalled + other.stalled if other.stalled.ages else one.stalled,
         one.trend + other.trend if one.source == other.source else one.trend,
+        one.open_failed + other.open_failed,
     )

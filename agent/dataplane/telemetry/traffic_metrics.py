@@ -91,6 +91,7 @@ class _OpenCalls:
     def __init__(self) -> None:
         self.total = 0
         self.counts: Counter[int] = Counter()
+        self.failed: Counter[int] = Counter()  # the part of `counts` that has counted as failed
         self.stalled_at: dict[int, dict[int, float]] = {}
 
     def scan(self, acceptor: Acceptor) -> int:
@@ -106,7 +107,7 @@ class _OpenCalls:
             for relay in acceptor.accepted:
                 if relay.is_relaying:
                     relay.count_bytes()
-                    self._add(relay.target, relay.imported, relay.remote_calls)
+                    self._add(relay.target, relay.imported, relay.remote_calls, has_failed=relay.has_stalled)
             for silent in acceptor.silent_connections() if isinstance(acceptor, DetectingAcceptor) else ():
                 endpoint = silent.endpoint
                 self._add(silent.target, "" if endpoint is None else endpoint.imported, silent.remote_calls)
@@ -121,13 +122,16 @@ class _OpenCalls:
     def stalls(self, metrics: TargetMetrics, *, is_http: bool) -> dict[int, float]:
         return metrics.stalls.asked_at if is_http else self.stalled_at.get(metrics.number, {})
 
-    def _add(self, target: PooledTarget, imported: str, remote_calls: TargetMetrics | None) -> None:
+    def _add(
+        self, target: PooledTarget, imported: str, remote_calls: TargetMetrics | None, *, has_failed: bool = False
+    ) -> None:
         self.total += 1
-        self.counts[target.metrics.number] += 1
-        if imported:
-            self.counts[target.metrics.of_imported(imported).number] += 1
-        if remote_calls is not None:
-            self.counts[remote_calls.number] += 1
+        own = target.metrics
+        for metrics in (own, own.of_imported(imported) if imported else None, remote_calls):
+            if metrics is not None:
+                self.counts[metrics.number] += 1
+                if has_failed:
+                    self.failed[metrics.number] += 1
 
 
 def count_calls(acceptors: Iterable[Acceptor]) -> Iterator[Counted]:
@@ -297,8 +301,8 @@ def _counted(
 ) -> Counted:
     counts, protocol = counts_of(metrics, is_http=is_http), "http" if is_http else "tcp"
     stalled = stalled_since(opened.stalls(metrics, is_http=is_http).values(), now)
-    still_open = opened.counts[metrics.number]
-    return Counted(metrics.number, ends[0], ends[1], protocol, counts, open=still_open, stalled=stalled)
+    still_open, open_failed = opened.counts[metrics.number], opened.failed[metrics.number]
+    return Counted(metrics.number, ends[0], ends[1], protocol, counts, still_open, stalled, open_failed)
 
 
 def _outbound_calls(
@@ -306,7 +310,7 @@ def _outbound_calls(
 ) -> Iterator[Counted]:
     """Yield the calls that each remote service got, and the rest as those of the target's own service."""
     protocol, rest = "http" if is_http else "tcp", counts_of(metrics, is_http=is_http)
-    still_open = opened.counts[metrics.number]
+    still_open, open_failed = opened.counts[metrics.number], opened.failed[metrics.number]
     if not rest.requests and not still_open:
         return
     starts = opened.stalls(metrics, is_http=is_http)
@@ -314,7 +318,8 @@ def _outbound_calls(
         row = _counted((source, label), part, opened, now, is_http=is_http)
         rest = rest.since(row.counts)
         still_open -= row.open
+        open_failed -= row.open_failed
         starts = {key: at for key, at in starts.items() if key not in opened.stalls(part, is_http=is_http)}
         yield row
     stalled = stalled_since(starts.values(), now)
-    yield Counted(metrics.number, source, destination, protocol, rest, open=still_open, stalled=stalled)
+    yield Counted(metrics.number, source, destination, protocol, rest, still_open, stalled, open_failed)

@@ -7,11 +7,14 @@ import pytest
 import trio
 from msgspec.structs import replace
 
+from agent.dataplane.load import LoadMeter
 from agent.dataplane.telemetry.metrics import LATENCY_BOUNDS_MS
 from agent.host.workers.views import _reports
 from mesh.proxy.stalls import LEARNING_S
 from mesh.resources.rollout import Analysis, Limits
 from mesh.traffic.shift import Shift
+from mesh.traffic_metrics.memory import Memory, Shown
+from mesh.traffic_metrics.report import MetricsRequest, build_report, by_destination, shown_counts
 from tests.agent.dataplane.own_sidecars import AUTHORITY, stop_monitors
 
 PING = b"*1\r\n$4\r\nPING\r\n"
@@ -106,6 +109,29 @@ async def test_each_such_connection_fails_once_and_names_its_instance(autojump_c
     await trio.sleep(1)
     (row,) = scene.world.tables.take_instances()
     assert (scene.failed(), row.succeeded, row.failures) == (MANY, MANY, {"stalled": MANY})
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("clients_leave", [True, False])
+async def test_failed_connections_that_stay_open_count_once_and_start_no_worker(autojump_clock, scene, clients_leave):
+    memory, meter = Memory(), LoadMeter(scene.world.reactor)
+
+    def poll():
+        memory.take({1: Shown(0.0, tuple(scene.world.tables.counted()))}, trio.current_time(), 0.0)
+        meter.measure(MANY)
+
+    await scene.serve()
+    stop_monitors(scene.world)
+    await trio.sleep(LEARNING_S)
+    poll()
+    _kept_open = await scene.time_out() if clients_leave else [await scene.begin() for _ in range(MANY)]
+    for _ in range(2):
+        await trio.sleep(6)
+        poll()
+    (edge,) = by_destination(build_report(memory, MetricsRequest()).edges)
+    counts = shown_counts(edge)
+    assert (counts.failed, counts.requests, edge.open) == (MANY, MANY, MANY)
+    assert meter.load.relays == 0
 
 
 @pytest.mark.slow
