@@ -111,7 +111,7 @@ def _show_routes(service: str, routes: Routes, sort: str) -> None:
         _print_table(table, table.rows if sort == "worst" else sort_rows(table.rows, sort))
     if routes.missing:
         nodes = printable(", ".join(routes.missing))
-        click.echo(f"Note: routes are missing from agents that timed out: {nodes}", err=True)
+        click.echo(f"Note: routes are missing from agents that did not respond: {nodes}", err=True)
 
 
 @click.command(cls=FreeCommand)
@@ -134,7 +134,9 @@ def edges(*, service: str, sort: str, window: int, output_format: str, **_: obje
     if service and not known.edges:
         warn_unknown(api, (service,))
         api.fail(f"no traffic to or from {service} in the last hour; check the service name")
-    missing = [f"metrics are missing from agents that timed out: {', '.join(known.missing)}"] if known.missing else []
+    missing = (
+        [f"metrics are missing from agents that did not respond: {', '.join(known.missing)}"] if known.missing else []
+    )
     show(api, known, edges_table(known), sort, missing)
 
 

@@ -80,6 +80,7 @@ from mesh.acl.commands import writer_of
 from mesh.errors import LimitExceeded, MeshError, NotLeader, PermissionDenied, Refused, UnknownDatacenter
 from mesh.gateways.resource_access import depends_on_other_entries
 from mesh.model.acl import AclMode
+from mesh.model.catalog import Service
 from mesh.model.command import Applied, Command, CommandResult, ConfigEntryDelete, ConfigEntrySet
 from mesh.model.query import (
     GetNodeServices,
@@ -271,14 +272,16 @@ class ServerBackend(RpcBackend):
 
     def _relevant_failed_nodes(self, call: EdgesGatherCall) -> tuple[str, ...]:
         """Return the failed agents that a verdict must name as missing. Their workers may still carry traffic."""
+        failed = self._pools.failed_nodes()
         if call.towards:
-            return tuple(node for node in self._pools.failed_nodes() if self._may_call(node, call.towards))
-        is_for_rules = call.signals.egress if call.signals else not (call.tap or call.proxies or call.outdated)
-        return self._pools.failed_nodes() if is_for_rules else ()
+            return tuple(node for node in failed if self._may_run(node, lambda one: one.may_call(call.towards)))
+        if call.signals and not call.signals.egress:
+            return tuple(node for node in failed if self._may_run(node, lambda one: bool(one.kind)))
+        return () if call.tap or call.proxies or call.outdated else failed
 
-    def _may_call(self, node: str, service: str) -> bool:
+    def _may_run(self, node: str, is_wanted: Callable[[Service], bool]) -> bool:
         found = self._reads.at_once(GetNodeServices(node), ReadOptions(consistency="stale"))
-        return found is None or (found.value is not None and any(one.may_call(service) for one in found.value.services))
+        return found is None or (found.value is not None and any(map(is_wanted, found.value.services)))
 
     async def _status(self, _: StatusCall) -> StatusResponse:
         return StatusResponse(self._leader.shown_address(), self._leader.voters(), self._pools.datacenters())

@@ -14,6 +14,7 @@ from mesh.model.acl import AclMode, AclPolicy, AclToken, Grants, Rule
 from mesh.model.catalog import Node, Proxy, Service, Upstream
 from mesh.model.command import AclModeSet, AclSet, Register
 from mesh.proxy.sync_status import ProxySync
+from mesh.traffic_metrics.report import MetricsRequest
 from tests.support.agents.clusters import three_servers, until, world
 from tests.support.host.deadlines import DEADLINE_S
 
@@ -166,3 +167,17 @@ async def test_a_failed_agent_is_missing_from_dry_runs_and_from_the_canaries_of_
         await until(lambda: any(one.status == "failed" for one in server.cluster.gossip.members()))
         calls = EdgesGatherCall(60.0), EdgesGatherCall(0.0, "API"), EdgesGatherCall(0.0, "db")
         assert ["c1" in (await server.backend.ask(one)).missing for one in calls] == [True, True, False]
+
+
+async def test_a_failed_agent_is_missing_from_the_traffic_metrics_only_if_it_has_a_proxy():
+    async with world(1) as cluster:
+        server = await cluster.start_server("s1")
+        await cluster.wait_for_leader()
+        client = await connected(cluster, "c1")
+        await client.kill()
+        await until(lambda: any(one.status == "failed" for one in server.cluster.gossip.members()))
+        call = EdgesGatherCall(0.0, signals=MetricsRequest())
+        sidecar = Service("web-proxy", "web-proxy", "connect-proxy", proxy=Proxy("web"))
+        for service, is_missing in ((Service("web", "web"), False), (sidecar, True)):
+            assert await server.write(Register(Node("c1", "127.0.0.1"), service, skip_node_update=True))
+            assert ("c1" in (await server.backend.ask(call)).missing) == is_missing
