@@ -1,6 +1,7 @@
 """The trends of one agent's edges and routes, from its stored hour."""
 
 from collections.abc import Iterator, Sequence
+from itertools import zip_longest
 from statistics import median_high
 from typing import Final
 
@@ -54,11 +55,27 @@ class _History:
         trend = Trend(normal=normal, recent=(), normal_rate=rate, gap=gap, calls_since_failure=calls)
         if not normal.counts.is_empty and not any(trends.is_degraded(poll, normal) for poll in recent):
             return trend
-        return replace(trend, recent=recent, since_s=trends.onset(self._past(edge), normal))
+        since_s = trends.onset(self._past(edge), normal)
+        # The minute of the onset may have so few failures that it looks normal.
+        ended = (minute for minute in self._sampled if minute.ended_at + self._memory.unix_offset_s <= since_s)
+        if earlier := [
+            period for minute in ended if edge in minute.edges and (period := _period(minute, edge)) in chosen
+        ]:
+            normal = trends.total(earlier)
+        return replace(trend, normal=normal, recent=recent, since_s=since_s)
 
     def _past(self, edge: Edge) -> Iterator[tuple[float, Period]]:
-        for reading in (*self._polls, *self._minutes):
-            yield reading.began_at + self._memory.unix_offset_s, _period(reading, edge)
+        """Yield the periods with their starts, newest first. A minute in which failures began is split there."""
+        offset_s = self._memory.unix_offset_s
+        for poll in self._polls:
+            yield poll.began_at + offset_s, _period(poll, edge)
+        for minute, previous in zip_longest(self._minutes, self._minutes[1:]):
+            period = _period(minute, edge)
+            if edge in minute.before_failures and not (previous and _period(previous, edge).counts.failed):
+                at, counts = minute.before_failures[edge]
+                yield at + offset_s, Period(counts=period.counts.since(counts), seconds=max(1.0, minute.ended_at - at))
+                period = Period(counts=counts, seconds=max(1.0, at - minute.began_at))
+            yield minute.began_at + offset_s, period
 
     def with_extra_time(self, service: str, routes: Sequence[RouteCounts]) -> Iterator[RouteCounts]:
         """Set `extra_ms` of the routes that have slowed down."""

@@ -74,7 +74,8 @@ class Shown(msgspec.Struct, frozen=True):
 class Reading(msgspec.Struct, frozen=True):
     """The requests counted in one time interval, for each combination of source, destination and protocol.
 
-    `stalled` is the state at its end.
+    `stalled` is the state at its end. For the edges that began to fail within a minute, `before_failures` has the end
+    of the last poll without failures, and the counts until then.
     """
 
     began_at: float
@@ -83,6 +84,7 @@ class Reading(msgspec.Struct, frozen=True):
     stalled: dict[Edge, Stalled] = {}
     instances: tuple[InstanceMetrics, ...] = ()  # kept only for the last minute
     routes: dict[str, bytes] = {}  # by service; encoded, because an hour of them as objects would take megabytes
+    before_failures: dict[Edge, tuple[float, Counts]] = {}
 
     def counts(self) -> Iterator[tuple[Edge, Counts]]:
         """Return the counts, and then the `ages`."""
@@ -313,11 +315,15 @@ def _latest(readings: Sequence[Reading], seconds: float) -> list[Reading]:
 
 
 def _merge_readings(one: Reading, other: Reading) -> Reading:
-    edges = dict(one.edges)
+    edges, before_failures = dict(one.edges), dict(one.before_failures)
     for edge, counts in other.edges.items():
+        if counts.failed and not (earlier := edges.get(edge, NOTHING)).failed and edge not in one.stalled:
+            before_failures[edge] = one.ended_at, earlier
         edges[edge] = edges[edge] + counts if edge in edges else counts
     routes = one.routes | {name: _pack(one.routes_of(name) + other.routes_of(name)) for name in other.routes}
-    return Reading(one.began_at, other.ended_at, edges, stalled=other.stalled, routes=routes)
+    return Reading(
+        one.began_at, other.ended_at, edges, stalled=other.stalled, routes=routes, before_failures=before_failures
+    )
 
 
 def _pack(rows: Iterable[RouteCounts]) -> bytes:
@@ -332,4 +338,5 @@ def _limit_edges(reading: Reading) -> Reading:
     for (_, destination, protocol), counts in busiest[EDGES_MAX:]:
         other = "*", destination, protocol
         edges[other] = edges.get(other, NOTHING) + counts
-    return replace(reading, edges=edges)
+    before_failures = {edge: before for edge, before in reading.before_failures.items() if edge in edges}
+    return replace(reading, edges=edges, before_failures=before_failures)

@@ -5,7 +5,9 @@ from msgspec.structs import replace
 
 from mesh.traffic_metrics.catalog import Catalog
 from mesh.traffic_metrics.counts import CUT_REASONS, Counts, Stalled
+from mesh.traffic_metrics.history import report_with_trends
 from mesh.traffic_metrics.instances import InstanceMetrics
+from mesh.traffic_metrics.memory import Counted, Memory, Shown
 from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, without_denied_failures
 from mesh.traffic_metrics.suspects import rank
 from mesh.traffic_metrics.trends import Period, Trend, onset
@@ -63,6 +65,18 @@ def test_an_incident_keeps_its_onset_and_ends_with_its_fault():
         app.run(40)
         assert not app.ranking().suspects
         app.run(120)
+
+
+@pytest.mark.parametrize("began_s", range(180, 240, 10))
+def test_the_onset_and_the_normal_stay_when_the_first_failures_leave_the_last_minute(began_s):
+    memory, counts, found = Memory(), Counts(), set()
+    for now in range(0, 420, 10):
+        counts += Counts(requests=50, failed=0 if now <= began_s else 2 if now == began_s + 10 else 25)
+        memory.take({1: Shown(0.0, (Counted(1, "web", "api", "http", counts),))}, now, now)
+        if now >= began_s + 20:
+            (calls,) = report_with_trends(memory, MetricsRequest()).edges
+            found.add((began_s <= calls.trend.since_s < began_s + 10, calls.trend.normal.counts.failed))
+    assert found == {(True, 0)}
 
 
 def test_the_calls_since_an_outage_are_known_while_the_window_has_its_failures():
