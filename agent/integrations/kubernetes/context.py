@@ -12,6 +12,7 @@ from agent.integrations.kubernetes.events import Events
 from agent.integrations.kubernetes.informer import Informer, Pending
 from agent.integrations.kubernetes.metrics import TaskStats
 from agent.integrations.kubernetes.resources.custom import CustomResources
+from mesh.findings.finding import Finding
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.gateways.exposure import Exposure
 from mesh.kubernetes.intention_gaps import PodGroup
@@ -50,6 +51,7 @@ class Context:
         self.exposures = Exposures()
         self.pod_groups = PodGroups()
         self.key_failures: tuple[KeyFailure, ...] = ()  # from the traffic metrics, for the statuses
+        self.findings: Mapping[Origin, tuple[Finding, ...]] = {}  # from the analysis, for the events about traffic
         self.namespaces = Informer(kube, NAMESPACE, Object)
         self.pods = Informer(kube, POD, Pod)
         self.services = Informer(kube, SERVICE, Service)
@@ -102,7 +104,7 @@ class Context:
 
     def call_rules(self) -> CallRules:
         """Return the resources that decide about calls."""
-        return CallRules(self.cluster(self.resources.known()))
+        return CallRules(self.cluster(self.resources.known()), self.findings)
 
     async def watch_writes(self) -> None:
         """Keep `resources` and `writes` current until cancelled. Every replica needs them, for warnings and events."""

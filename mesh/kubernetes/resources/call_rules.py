@@ -3,13 +3,14 @@
 An event may name only those that exist, and only those of its own namespace and of the mesh-wide ones.
 """
 
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Collection, Iterable, Iterator, Mapping, Sequence
 from contextlib import suppress
 from typing import Final
 
 import msgspec
 
-from mesh.errors import ConfigError
+from mesh.errors import ConfigError, format_list
+from mesh.findings.finding import Finding
 from mesh.kubernetes.kinds import Key
 from mesh.kubernetes.objects import Pod
 from mesh.kubernetes.resources.cluster import Cluster, Origin, objects_at, values_at
@@ -38,6 +39,9 @@ LIMITS: Final = {
         for field in ("tcp.maxConnections", "http.http1MaxPendingRequests", "http.http2MaxRequests")
     )
 }
+_INBOUND_LIMIT: Final = "inboundConnectionPool.http.http2MaxRequests"
+_UPSTREAM_LIMITS: Final = ("limits.maxConnections", "limits.maxPendingRequests", "limits.maxConcurrentRequests")
+_NAMES_MAX: Final = 3
 _CLIENT_TLS: Final = {"DestinationRule": tuple(f"{path}.mode" for path in CLIENT_TLS_PATHS)}
 
 
@@ -55,16 +59,29 @@ class Rule(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class CallRules:
-    """A view of the resources that Mesh has not rejected."""
+    """A view of the resources that Mesh has not rejected, with the `findings` of their latest analysis."""
 
-    def __init__(self, cluster: Cluster) -> None:
-        self.cluster = cluster
+    def __init__(self, cluster: Cluster, findings: Mapping[Origin, Sequence[Finding]] = {}) -> None:
+        self.cluster, self._findings = cluster, findings
 
     def shown(self, rule: Rule, namespace: str) -> str:
         """Return a resource and its setting as a namespace may see them."""
         if rule.resource.key.namespace not in (namespace, *self.cluster.mesh_wide_namespaces):
             return f"another namespace's {rule.kind}"
         return f"{rule.origin} ({rule.setting})" if rule.setting else str(rule.origin)
+
+    def joined(self, rules: Iterable[Rule]) -> list[Rule]:
+        """Return one rule for each resource, with all its settings."""
+        found: dict[Origin, Rule] = {}
+        for rule in rules:
+            settings = (found[rule.origin].setting, rule.setting) if rule.origin in found else (rule.setting,)
+            found[rule.origin] = msgspec.structs.replace(rule, setting=", ".join(filter(None, settings)))
+        return list(found.values())
+
+    def listed(self, rules: Iterable[Rule], namespace: str) -> str:
+        """Return resources as alternatives, in the way that a namespace may see them."""
+        names = dict.fromkeys(self.shown(rule, namespace) for rule in self.joined(rules))
+        return format_list(list(names), _NAMES_MAX, " or ")
 
     def selecting(self, kind: str, pod: Pod) -> list[Rule]:
         """Return the resources of a kind that apply to a pod, the most specific one first."""
@@ -110,6 +127,39 @@ class CallRules:
         }
         return list(found.values())
 
+    def upstream_limits(self, caller: Key, service: Key) -> list[Rule]:
+        """Return the limits that a caller's ServiceDefaults sets for its calls to a Service."""
+        names = service.name, qualified_name(service.name, service.namespace)
+        return [
+            Rule(kind="ServiceDefaults", resource=resource, setting=f"upstreamConfig.{part}.{path}: {value}")
+            for resource in self._of("ServiceDefaults", (caller.namespace,))
+            if resource.key == caller
+            for part in ("defaults", "overrides")
+            for config in objects_at(resource.spec, f"upstreamConfig.{part}")
+            if config.get("name", service.name) in names
+            for path in _UPSTREAM_LIMITS
+            for value in filter(None, values_at(config, path))
+        ]
+
+    def inbound_limit(self, pod: Pod) -> list[Rule]:
+        """Return the Sidecar that limits a pod's concurrent requests, if any."""
+        return [
+            msgspec.structs.replace(rule, setting=f"{_INBOUND_LIMIT}: {value}")
+            for rule in self.selecting("Sidecar", pod)
+            for value in filter(None, values_at(rule.resource.spec, _INBOUND_LIMIT))
+        ][:1]
+
+    def mistakes(
+        self, codes: Collection[str], service: Key, callers: Collection[str]
+    ) -> Iterator[tuple[Rule, Finding]]:
+        """Yield some findings of the resources for calls to a Service from the namespaces `callers`."""
+        namespaces = (service.namespace, *callers, *self.cluster.mesh_wide_namespaces)
+        for kind in (*TIMEOUTS, *LIMITS, "GRPCRoute", "ServiceSplitter"):
+            for resource in self._of(kind, namespaces):
+                for finding in self._findings.get(Origin(kind, resource.key), ()):
+                    if finding.code in codes and _is_for(kind, resource, service):
+                        yield Rule(kind=kind, resource=resource), finding
+
     def originating_tls(self, service: Key, caller: str) -> list[Rule]:
         """Return the resources with which a namespace's pods call a Service without the mesh's mTLS."""
         modes = self.settings(_CLIENT_TLS, service, (caller,))
@@ -149,9 +199,9 @@ def _target_names(resource: Resource) -> list[str]:
 
 def _is_for(kind: str, resource: Resource, service: Key) -> bool:
     """Return whether a route or a rule applies to the calls that a Service gets."""
-    if kind == "HTTPRoute":
+    if kind in ("HTTPRoute", "GRPCRoute"):
         return service in backend_services(resource)
-    if kind in ("ServiceRouter", "ServiceResolver"):
+    if kind in ("ServiceRouter", "ServiceResolver", "ServiceSplitter"):
         return resource.key == service
     with suppress(ConfigError):  # the resource is invalid
         paths = "host", "hosts", "http.route.destination.host"

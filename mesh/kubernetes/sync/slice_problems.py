@@ -3,7 +3,9 @@
 from collections.abc import Sequence
 
 from mesh.errors import format_list
-from mesh.kubernetes.objects import Service
+from mesh.kubernetes.enrollment.ports import containers
+from mesh.kubernetes.objects import Pod, Service
+from mesh.kubernetes.settings import SIDECAR_CONTAINER
 from mesh.kubernetes.sync.endpoints import SERVICE_NAME_LABEL, EndpointSlice
 
 
@@ -17,6 +19,18 @@ def port_mismatch(service: Service, slices: Sequence[EndpointSlice]) -> tuple[st
             wanted = format_list([f'"{name}"' for name in sorted(missing)], 5, " or ")
             cause = f'the EndpointSlice {part.key} has the port name "{name}", so the port {wanted} has no endpoint'
             return cause, "use the same port name in the Service and in its EndpointSlice or Endpoints"
+    return None
+
+
+def missing_target_port(service: Service, slices: Sequence[EndpointSlice], pod: Pod | None) -> tuple[str, str] | None:
+    """Return the cause and the fix if no pod has the name of a target port. `pod` is one of the Service's."""
+    listed = {port.name or "" for part in slices if part.endpoints for port in part.ports or ()}
+    for port in service.spec.ports if service.spec.selector else ():
+        if isinstance(port.target_port, str) and port.protocol == "TCP" and port.name not in listed:
+            own = [container for container in containers(pod) if container.name != SIDECAR_CONTAINER] if pod else []
+            numbers = format_list(sorted({str(one.container_port) for app in own for one in app.ports}), 5, " or ")
+            cause = f'port {port.port} has the targetPort "{port.target_port}", but its pods have no port of that name'
+            return cause, f"give a containerPort that name, or set targetPort to {numbers or 'its number'}"
     return None
 
 

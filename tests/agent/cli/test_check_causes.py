@@ -467,6 +467,14 @@ def test_a_pod_network_that_only_hosts_cannot_reach_is_named(callee, caller, fix
     assert fix in finding.fix
 
 
+@pytest.mark.parametrize(("meta", "fix"), [(POD, "the appProtocol or the name"), ({}, "service-defaults of api")])
+def test_a_wrong_protocol_is_corrected_where_the_service_declares_it(meta, fix):
+    traffic, overview = Traffic(60, (), (edge("web", "api", failed=100),), ()), Overview((Service("api", 0, 1, ""),))
+    calls, rows = [Call("inbound", 502, "UPE", "127.0.0.1:80")], [CatalogInstance(service_meta=meta)]
+    (finding,) = check_traffic(traffic, overview, (), lambda _: calls, find_instances=lambda _: rows)
+    assert fix in finding.fix
+
+
 def test_a_missing_address_is_not_blamed_on_the_firewall():
     agent = AgentSelf({}, {"join": {"missing_address": "10.0.0.2"}, "serf_lan": {"udp_blocked": "true"}})
     members = [CLIENT, server("s1", FAILED)]

@@ -72,6 +72,7 @@ class Analyzer:
         by_origin = await trio.to_thread.run_sync(
             findings_by_origin, applied, rows, cluster, pods, abandon_on_cancel=True
         )
+        context.findings = by_origin
         found = {wanted.origin: (wanted.candidates[0].version, by_origin[wanted.origin]) for wanted in applied}
         if self._settled.receive_analysis(found, trio.current_time()):
             self._on_change()

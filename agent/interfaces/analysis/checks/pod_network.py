@@ -20,13 +20,22 @@ class CatalogInstance(msgspec.Struct, rename="pascal", frozen=True, kw_only=True
 FindInstances = Callable[[str], Sequence[CatalogInstance]]
 
 
+def _is_pod(meta: dict[str, str]) -> bool:
+    return meta.get(EXTERNAL_SOURCE) == KUBERNETES and POD_KEY in meta
+
+
+def has_pods(name: str, find_instances: FindInstances) -> bool:
+    """Return whether a service has an instance that is a pod."""
+    return any(_is_pod(one.service_meta or {}) for one in find_instances(name))
+
+
 def pod_network_cause(name: str, callers: Sequence[str], find_instances: FindInstances) -> tuple[str, str] | None:
     """Return the cause and the fix if a service has pods, and all `callers`, which cannot connect, run elsewhere."""
 
     def metadata(service: str) -> list[dict[str, str]]:
         return [one.service_meta or {} for one in find_instances(service)]
 
-    pods = [meta for meta in metadata(name) if meta.get(EXTERNAL_SOURCE) == KUBERNETES and POD_KEY in meta]
+    pods = list(filter(_is_pod, metadata(name)))
     networks = {meta.get(NETWORK_KEY) for meta in pods}
 
     def runs_elsewhere(caller: str) -> bool:

@@ -10,7 +10,7 @@ from typing import Final
 import msgspec
 
 from agent.interfaces.analysis.checks.cluster import Analyzed, Overview, Service, list_names
-from agent.interfaces.analysis.checks.pod_network import FindInstances, pod_network_cause
+from agent.interfaces.analysis.checks.pod_network import FindInstances, has_pods, pod_network_cause
 from agent.interfaces.analysis.checks.suspects import with_suspects
 from agent.interfaces.analysis.failing_instances import summarize
 from agent.interfaces.analysis.traffic_metrics import (
@@ -96,6 +96,15 @@ _CAUSES: Final = {
     ),
     ("inbound", "UT"): ("the application exceeds its sidecar's timeout", "speed up {name}, or raise that timeout"),
 }
+_APP_PROTOCOL: Final = "the appProtocol or the name of its Service's port"
+# The fixes that differ for a service with pods, by cause.
+_FOR_PODS: Final = {
+    _NOT_HTTP[0]: "set appProtocol: tcp on its Service's port",
+    _OVERFLOW[0]: "raise connectionPool in its DestinationRule, or upstreamConfig in its callers' ServiceDefaults",
+    _CAUSES["inbound", "UO"][0]: "add replicas, or raise inboundConnectionPool.http.http2MaxRequests in its Sidecar",
+    _CAUSES["inbound", "UPE"][0]: f"correct {_APP_PROTOCOL}",
+    _CAUSES["inbound", "UC"][0]: f"read the application's log, and check {_APP_PROTOCOL}",
+}
 
 
 class Call(msgspec.Struct, rename="pascal", frozen=True):
@@ -106,6 +115,7 @@ class Call(msgspec.Struct, rename="pascal", frozen=True):
     flags: str = ""
     endpoint: str = ""
     grpc_status: str = ""
+    decision: str = ""
 
     @property
     def has_failed(self) -> bool:
@@ -237,9 +247,11 @@ def _check_failing(
             or _counted_cause(name, edges[key], failed)
             or of_network(key)
             or _denied_cause(name, traffic.edges, failed)
-            or _closed_cause(name, traffic, failed)
+            or closed_cause(name, traffic, failed)
             or _live_cause(name, callers[0], calls, tap, sick)
         )
+        if cause in _FOR_PODS and has_pods(name, find_instances):
+            fix = _FOR_PODS[cause]
         routes = _failing_routes(find_routes(name)) if number < SAMPLED_MAX else ""
         yield Finding.of(
             kinds.CALLS_FAIL, _with(f"{text}: {cause}" if cause else text, sick) + routes, fix, *objects, level=level
@@ -361,18 +373,6 @@ def _configured_cause(
     return None
 
 
-def cause_in_metrics(name: str, traffic: Traffic) -> tuple[str, str] | None:
-    """Return the cause of a service's failed calls and its fix, if the metrics show it without live calls."""
-    edges = [edge for edge in traffic.edges if edge.source and fold(edge.destination) == fold(name)]
-    if not (failed := sum(edge.failed for edge in edges)):
-        return None
-    return (
-        _counted_cause(name, edges, failed)
-        or _denied_cause(name, traffic.edges, failed)
-        or _closed_cause(name, traffic, failed)
-    )
-
-
 def _counted_cause(name: str, edges: Sequence[EdgeRow], failed: int) -> tuple[str, str] | None:
     """Return the cause and the fix if the metrics attribute at least half of the `failed` calls to one cause."""
     for (cause, fix), counts in (
@@ -385,12 +385,17 @@ def _counted_cause(name: str, edges: Sequence[EdgeRow], failed: int) -> tuple[st
     return None
 
 
-def _denied_cause(name: str, edges: Sequence[EdgeRow], failed: int) -> tuple[str, str] | None:
-    """Return the cause and the fix if enough of a service's own calls are denied to explain half of its failures."""
+def denying_upstream(name: str, edges: Sequence[EdgeRow], failed: int) -> str:
+    """Return the upstream that denies enough of a service's own calls to explain half of its failures, or ""."""
     own = ((edge.denied, edge.destination) for edge in edges if fold(edge.source) == fold(name))
     denied, callee = max(own, default=(0, ""))
+    return callee if 2 * denied >= failed else ""
+
+
+def _denied_cause(name: str, edges: Sequence[EdgeRow], failed: int) -> tuple[str, str] | None:
+    callee = denying_upstream(name, edges, failed)
     fix = f"see the rule: mesh explain -from {name} -to {callee}; if it lacks an intention: mesh intention create "
-    return (f"its own calls to {callee} are denied", fix + shlex.join((name, callee))) if 2 * denied >= failed else None
+    return (f"its own calls to {callee} are denied", fix + shlex.join((name, callee))) if callee else None
 
 
 def _describe_closed(edge: EdgeRow) -> str:
@@ -403,7 +408,7 @@ def _describe_closed(edge: EdgeRow) -> str:
     return f"Mesh has reset {connections} from {edge.source} to {edge.destination}, because {reasons}"
 
 
-def _closed_cause(name: str, traffic: Traffic, failed: int) -> tuple[str, str] | None:
+def closed_cause(name: str, traffic: Traffic, failed: int) -> tuple[str, str] | None:
     """Return the cause and the fix if Mesh has just reset enough of a service's connections to its upstreams."""
     own = [edge for edge in traffic.edges if fold(edge.source) == fold(name) and cuts_explain(edge.closed, failed)]
     return (_describe_closed(own[0]), _RECONNECT) if own else None

@@ -9,14 +9,19 @@ import trio
 
 from agent.common.http.request import Route, json_response
 from agent.integrations.kubernetes.traffic_events import report_traffic
+from mesh.findings import kinds
+from mesh.findings.finding import Finding
+from mesh.kubernetes.catalog_owners import Owners
 from mesh.kubernetes.controller_config import ControllerConfig
+from mesh.kubernetes.failure_advice import OUTLASTS_S, Failure, RecentAdvice
 from mesh.kubernetes.resources.call_rules import CallRules
-from mesh.kubernetes.traffic_events import Observed, Owners, traffic_events
-from tests.mesh.kubernetes.resources.clusters import cluster_of, manifest
+from mesh.kubernetes.resources.cluster import Origin
+from mesh.kubernetes.traffic_events import Observed, Suspect, traffic_events
+from tests.mesh.kubernetes.resources.clusters import cluster_of, key_of, manifest
 from tests.sim.incidents import Application, inject
 from tests.support.agents.incident_api import traffic_body
 from tests.support.peers.kubernetes_api import ApiServer, context_of
-from tests.support.sidecars.kubernetes import Cluster, namespace, pod, service
+from tests.support.sidecars.kubernetes import Cluster, endpoint_slice, namespace, pod, service
 
 
 def edge(source, destination, denied=1):
@@ -29,17 +34,32 @@ def connections(caller, host, outcome, protocol="tcp", age_s=0):
 
 
 async def events_of(
-    services, edges=(), hosts=(), pods=(), traffic=None, ports=(), resources=(), decision=None, slices=None
+    services,
+    edges=(),
+    hosts=(),
+    pods=(),
+    traffic=None,
+    ports=(),
+    resources=(),
+    decision=None,
+    slices=None,
+    call=None,
+    findings=(),
+    selector=None,
 ):
     """Return the messages after ten minutes by namespace, object and reason. Each event was written once.
 
-    `decision` is that of a tapped call. Without `slices`, each Service has a ready endpoint.
+    `decision` is that of a tapped call, and `call` a failed one. Without `slices`, each Service has a ready endpoint.
     """
     server = ApiServer("shop", "bank")
     for name in services:
         within, _, name = name.partition("/")
         metadata = {"namespace": within, "name": name}
-        spec = {"ports": list(ports), "clusterIPs": [f"10.96.0.{len(server.objects['services'])}"]}
+        spec = {
+            "ports": list(ports),
+            "selector": selector or {},
+            "clusterIPs": [f"10.96.0.{len(server.objects['services'])}"],
+        }
         server.put("services", {"metadata": metadata, "spec": spec})
         for fields in [{"endpoints": [{"addresses": ["10.0.0.1"]}]}] if slices is None else slices:
             labels = {"kubernetes.io/service-name": name}
@@ -48,7 +68,9 @@ async def events_of(
         server.define(resource[0])
         server.apply(manifest(*resource))
 
-    async def tap(_request):
+    async def tap(request):
+        if call and request.params.get("direction") == call["Direction"]:
+            return json_response(call)
         await trio.sleep(1 if decision else math.inf)
         return json_response({"Decision": decision})
 
@@ -59,6 +81,7 @@ async def events_of(
         Route("GET", "/v1/mesh/tap", tap),
     )
     context = context_of(ControllerConfig(), server, routes)
+    context.findings = dict(findings)
     async with trio.open_nursery() as nursery:
         nursery.start_soon(context.watch_writes)
         await nursery.start(context.run)
@@ -173,9 +196,9 @@ async def test_a_suspect_has_the_cause_that_the_metrics_show(traffic, target, ex
 def test_the_metrics_from_before_the_fix_of_a_protocol_cause_no_second_event():
     def key(name):
         fixed = service("db", {"name": name, "port": 6379})
-        (event,) = traffic_events(
-            Observed(not_http=frozenset({"db_shop"})), Owners({fixed.key: fixed}, ()), CallRules(cluster_of())
-        )
+        observed = Observed(failures=(Failure(service="db_shop", counted="not-http"),))
+        rules = CallRules(cluster_of()._replace(services={fixed.key: fixed}))
+        (event,) = traffic_events(observed, Owners({fixed.key: fixed}, ()), rules, RecentAdvice(), 0)
         return event.key
 
     assert key("http") == key("tcp-redis")
@@ -296,3 +319,181 @@ async def test_a_suspect_without_endpoints_is_not_blamed_on_its_application(auto
     traffic = failing() | {"Suspects": suspects, "FailingInstances": []}
     found = await events_of(["shop/db"], traffic=traffic, pods=DB, slices=())
     assert "it has no selector and no endpoint" in found["shop Service/db Suspect"]
+
+
+def explained(found, *expected):
+    """Assert that each event has the same known cause, and no general advice."""
+    assert found
+    for message in found.values():
+        assert [part for part in expected if part not in message] == []
+        assert "check its load" not in message
+        assert "mesh " not in message.partition("Fix")[2]
+
+
+def tapped(flags, direction="inbound", status=503):
+    return {"Direction": direction, "Status": status, "Flags": flags, "Endpoint": "10.0.0.1:8080"}
+
+
+UNREACHED = {"FailingInstances": []}
+NO_INCIDENT = {"Suspects": []}
+POOL = "{host: db.shop.svc.cluster.local, trafficPolicy: {connectionPool: {tcp: {maxConnections: 1}}}}"
+
+
+@pytest.mark.parametrize(
+    ("counter", "resource", "reason"),
+    [
+        ("Overflowed", ("DestinationRule", "shop/db", POOL), "CircuitBreakerOpen"),
+        (
+            "Overflowed",
+            ("ServiceDefaults", "shop/web", "{upstreamConfig: {overrides: [{name: db, limits: {maxConnections: 1}}]}}"),
+            "CircuitBreakerOpen",
+        ),
+        (
+            "Limited",
+            ("Sidecar", "shop/all", "{inboundConnectionPool: {http: {http2MaxRequests: 1}}}"),
+            "ConcurrencyLimit",
+        ),
+    ],
+)
+async def test_a_limit_that_has_always_failed_calls_gets_an_event(counter, resource, reason, autojump_clock):
+    traffic = failing(Requests=230, Failed=138, **{counter: 138}) | UNREACHED | NO_INCIDENT
+    found = await events_of(["shop/db"], traffic=traffic, pods=DB, resources=[resource])
+    assert found.keys() == {f"shop Service/db {reason}", f"shop {resource[0]}/{key_of(resource[1]).name} {reason}"}
+    explained(found, "s: 1", "raise the limit")
+    assert f"{resource[0]} {resource[1]}" in found[f"shop Service/db {reason}"]
+
+
+async def test_only_the_caller_sees_the_limit_of_its_own_rule(autojump_clock):
+    traffic = failing(Source="web_bank", Overflowed=9)
+    found = await events_of(["shop/db"], traffic=traffic, resources=[("DestinationRule", "bank/secret", POOL)])
+    assert "maxConnections: 1" in found.pop("bank DestinationRule/secret CircuitBreakerOpen")
+    explained(found, "raise the limit of another namespace's DestinationRule")
+
+
+@pytest.mark.parametrize(
+    ("declared", "fix", "wrong"),
+    [("kubernetes.io/h2c", "to http if", "to kubernetes.io/h2c"), ("http", "to kubernetes.io/h2c if", "to http if")],
+)
+async def test_an_application_with_another_http_version_names_the_called_port(declared, fix, wrong, autojump_clock):
+    ports = [{"port": 80, "targetPort": 8080, "appProtocol": declared}, {"port": 81, "name": "grpc"}]
+    call = tapped("UPE", status=502)
+    found = await events_of(["shop/db"], traffic=failing("status-502"), ports=ports, pods=DB, call=call)
+    assert found.keys() == {"shop Service/db WrongProtocol"}
+    explained(found, "port 80 ", f"appProtocol {declared}", fix)
+    assert not [part for part in ("81", wrong) if part in found["shop Service/db WrongProtocol"]]
+
+
+@pytest.mark.parametrize(
+    ("traffic", "call", "expected"),
+    [
+        (failing(), tapped("UF"), "accepts no connection at the targetPort"),
+        (failing() | {"Silent": [{"Service": "db_shop", "Node": "n", "Address": "a"}]}, None, "accepts no connection"),
+        (failing(), tapped("UC"), "closes connections"),
+        (failing(), tapped("OM"), "memory limit of its proxies"),
+        (failing(), tapped("UO"), "limit of concurrent requests"),
+        (failing("status-504"), tapped("UT", status=504), "localRequestTimeoutMs"),
+        (failing() | UNREACHED, tapped("OM", "outbound"), "the callers' proxies"),
+        (failing() | UNREACHED, tapped("FI", "outbound"), "injects faults"),
+        (failing() | UNREACHED, tapped("UH", "outbound"), "outlierDetection"),
+        (failing("unreachable"), None, "NetworkPolicies"),
+        (failing("unreachable", Source="vm"), None, "nodePorts=true"),
+        (failing("unacknowledged"), None, "nodes are ready"),
+        (failing("handshake-timeout"), None, "CPU limit"),
+        (failing("reset"), None, "closes connections"),
+        (failing("invalid-response"), None, "without a complete response"),
+        (failing("timeout"), None, "a timeout above the default"),
+        *((failing(cause), None, "what the application waits for") for cause in ("stalled", "unread", "cancelled")),
+    ],
+)
+async def test_a_known_cause_has_its_own_event_and_no_general_advice(traffic, call, expected, autojump_clock):
+    found = await events_of(["shop/db", "shop/web"], traffic=traffic, pods=DB, call=call)
+    assert len(found) == 2
+    assert "shop Service/db Suspect" in found
+    explained(found, expected)
+
+
+async def test_the_error_of_an_application_is_not_blamed_on_its_port(autojump_clock):
+    pods = service("db", {"port": 80, "targetPort": 81}), pod(app={"ports": [{"containerPort": 80}]})
+    found = await events_of(["shop/db"], traffic=failing(), pods=pods, call=tapped(""))
+    assert found["shop Service/db Suspect"].endswith("comes from the application. Fix: read the application's log")
+    assert len(found) == 1
+
+
+async def test_a_service_that_waits_for_its_upstream_gets_no_event(autojump_clock):
+    traffic = failing("timeout") | NO_INCIDENT | {"ExplainedBy": {"db_shop": ["disk_shop"]}}
+    assert not await events_of(["shop/db"], traffic=traffic)
+
+
+async def test_a_suspect_is_referred_to_the_denials_that_explain_it(autojump_clock):
+    traffic = failing("status-500")
+    traffic["Edges"].append(edge("db_shop", "vault_shop", 9))
+    traffic["Suspects"].append({"Service": "vault_shop", "Kind": "rejecting", "Text": "9 calls were denied"})
+    found = await events_of(["shop/db", "shop/vault"], traffic=traffic)
+    assert found["shop Service/db Suspect"].endswith("shop/vault are denied. Fix: see its event UpstreamDenied")
+    assert [name for name in found if "vault" in name] == ["shop Service/vault CallsDenied"]
+
+
+async def test_denied_connections_are_not_blamed_on_the_application(autojump_clock):
+    found = await events_of(["shop/db"], traffic=failing("reset", Protocol="tcp", Denied=9))
+    assert found.keys() == {"shop Service/db CallsDenied", "shop Service/db Suspect"}
+    assert found["shop Service/db Suspect"].endswith("see its event CallsDenied")
+
+
+async def test_a_named_target_port_that_the_pods_lack_is_the_only_advice(autojump_clock):
+    ports = [{"name": "http", "port": 80, "targetPort": "http"}]
+    pods = service("db", *ports), pod(app={"ports": [{"containerPort": 8080}]})
+    traffic, call = failing() | UNREACHED, tapped("UH", "outbound")
+    found = await events_of(["shop/db"], traffic=traffic, ports=ports, pods=pods, call=call, selector={"tier": "a"})
+    assert found.keys() == {"shop Service/db NoEndpoints", "shop Service/db Suspect"}
+    explained(found, 'port 80 has the targetPort "http"', "set targetPort to 8080")
+
+
+@pytest.mark.parametrize(
+    ("resource", "expected"),
+    [
+        (("ServiceResolver", "shop/db", "{defaultSubset: v1}"), "ServiceResolver shop/db has a mistake: v1 is empty"),
+        (route("bank/secret", "name: a"), "another namespace's VirtualService has a mistake. Fix: ask its owner"),
+    ],
+)
+async def test_a_finding_of_the_analysis_is_the_only_advice(resource, expected, autojump_clock):
+    findings = {Origin(resource[0], key_of(resource[1])): (Finding.of(kinds.NO_INSTANCE, "v1 is empty. Fix: add one"),)}
+    traffic = failing(Source="web_bank") | UNREACHED
+    found = await events_of(["shop/db"], traffic=traffic, resources=[resource], findings=findings)
+    assert found.keys() == {"shop Service/db NoEndpoints", "shop Service/db Suspect"}
+    explained(found, expected)
+    found = await events_of(["shop/db"], traffic=failing("status-500"), resources=[resource], findings=findings)
+    assert "mistake" not in found["shop Service/db Suspect"]
+
+
+def test_the_failures_from_before_a_fix_get_no_general_advice():
+    db, recent, calls = service("db", {"port": 80}), RecentAdvice(), Failure(service="db_shop")
+    observed = Observed(failures=(calls,), suspects=(Suspect(calls=calls, symptom="failing", text="calls fail"),))
+    rules = CallRules(cluster_of()._replace(services={db.key: db}))
+
+    def keys(now, *slices):
+        return {event.key for event in traffic_events(observed, Owners({db.key: db}, (), slices), rules, recent, now)}
+
+    broken, ready = keys(0), endpoint_slice("db", "10.0.0.1")
+    assert keys(60, ready) == broken
+    assert keys(OUTLASTS_S, ready) - broken
+
+
+@pytest.mark.parametrize(
+    ("rule", "spec"),
+    [
+        ("no policy allows it", "{rules: [{from: [{source: {requestPrincipals: ['*']}}]}]}"),
+        ("no policy allows it", "{rules: [{when: [{key: 'request.auth.claims[role]', values: [admin]}]}]}"),
+        ("deny by policy jwt", "{action: DENY, rules: [{from: [{source: {notRequestPrincipals: ['*']}}]}]}"),
+        (None, "{rules: [{from: [{source: {requestPrincipals: ['*']}}]}]}"),
+    ],
+)
+@pytest.mark.parametrize(
+    ("others", "fix"),
+    [((), "apply a RequestAuthentication"), ([("RequestAuthentication", "shop/a", "{}")], "have them send a JWT")],
+)
+async def test_the_advice_for_a_denial_keeps_the_requirement_of_a_jwt(rule, spec, others, fix, autojump_clock):
+    resources, decision = [("AuthorizationPolicy", "shop/jwt", spec), *others], rule and f"denied: *=>db_shop {rule}"
+    edges = [edge("web_shop", "db_shop")]
+    found = await events_of(["shop/db", "shop/web"], edges, pods=DB, resources=resources, decision=decision)
+    explained(found, "AuthorizationPolicy shop/jwt requires a JWT", fix)
+    assert not [message for message in found.values() if "rule" in message]
