@@ -2,7 +2,8 @@
 
 from collections.abc import Iterable, Sequence, Set
 from functools import partial
-from typing import NamedTuple
+
+import msgspec
 
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import offload, uncovered_entries
@@ -22,7 +23,7 @@ from mesh.resources.validity import SECURITY_KINDS
 _KINDS_FOR_ONE_SERVICE = ("service-defaults", SERVICE_INTENTIONS)
 
 
-class Affected(NamedTuple):
+class Affected(msgspec.Struct, frozen=True, kw_only=True):
     """The affected `services` by case-folded name, or None if the write can affect all.
 
     The catalog does not list the services behind terminating gateways. `at_gateways` has the policies that may select
@@ -78,7 +79,7 @@ def _in_catalog(nodes: Iterable[NodeHealth], names: Set[str], entries: Sequence[
         if service.proxy is not None and _is_affected(service, names, policies)
     }
     has_gateway = any(service.kind == TERMINATING_KIND for service in registered)
-    return Affected(frozenset((*names, *found)), policies if has_gateway else None)
+    return Affected(services=frozenset((*names, *found)), at_gateways=policies if has_gateway else None)
 
 
 def _is_affected(sidecar: Service, names: Set[str], policies: WorkloadPolicies | None) -> bool:

@@ -6,12 +6,12 @@ import trio
 
 from agent.system.checks.commands import COMMAND_TIMEOUT_S, run_os_service, run_script
 from agent.system.checks.connections import Connector, Guard, IpNetwork, NewContext, NewSocket
-from agent.system.checks.docker import run_docker
 from agent.system.checks.http import run_http
 from agent.system.checks.result import CheckResult
 from agent.system.checks.sockets import run_tcp, run_udp
 from agent.system.net.external_tls import external_context
 from mesh.model.check import CheckDefinition
+lazy from agent.system.checks.docker import run_docker
 
 Http2Run = Callable[[CheckDefinition, Connector], Awaitable[CheckResult]]
 
