@@ -868,7 +868,7 @@ def _instances(
         yield Instance(dynamic.host, f"{dynamic.host}:{dynamic.port}", "external")
     for endpoint in share.target.endpoints:
         is_plain = share.target.plain or endpoint.plain
-        state = "unhealthy" if not endpoint.healthy else "external" if is_plain else "healthy"
+        state = "unhealthy" if endpoint.rank != "healthy" else "external" if is_plain else "healthy"
         row = rows.get(endpoint.id.partition(VIA)[0])
         address, reason = f"{endpoint.address}:{endpoint.port}", rank_reason(endpoint, share.target, row)
         instance = Instance(endpoint.id, address, state, reason=reason, priority=endpoint.priority)

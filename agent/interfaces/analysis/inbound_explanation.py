@@ -70,7 +70,8 @@ async def explain_inbound(
     if located.remotes.gateways:
         hops.insert(1, local_gateway_hop(located))
     instances = tuple(
-        Instance(one.id, f"{one.address}:{one.port}", "healthy" if one.healthy else "unhealthy") for one in endpoints
+        Instance(one.id, f"{one.address}:{one.port}", "healthy" if one.rank == "healthy" else "unhealthy")
+        for one in endpoints
     )
     return Explanation(
         arrival.protocol,

@@ -4,14 +4,14 @@ from collections.abc import Mapping
 from typing import Final
 
 from mesh.model.check import SERF_HEALTH_ID, ServiceHealth
-from mesh.model.last_resort import Rank, rank_of, shows_maintenance
+from mesh.model.last_resort import LAST_RESORTS, Rank, rank_of, shows_maintenance
 from mesh.model.reserved import maintenance_target
 from mesh.model.workload_ports import only_calls
 from mesh.proxy.sidecar_config import EndpointConfig, TargetConfig
 
 _REASONS: Final[Mapping[Rank, str]] = {
     "healthy": "",
-    "last_resort": "a last resort, because no other instance is healthy",
+    "last_resort": "it gets calls as a last resort, because no instance is healthy",
     "silent": "its agent does not respond; it is on standby, and its sidecar repeats its checks",
     "doubtful": "its failed check may be outdated; it is on standby",
     "starting": "its HEALTHCHECK does not pass",
@@ -28,6 +28,8 @@ def rank_reason(endpoint: EndpointConfig, target: TargetConfig, row: ServiceHeal
     rank, balancing = endpoint.rank, target.load_balancing
     if rank == "withdrawn" and row is not None:
         return _why_withdrawn(row)
+    if rank == "last_resort" and row is not None and (own := rank_of(row)) in LAST_RESORTS:
+        return f"{'its agent does not respond' if own == 'silent' else _REASONS[own]}; {_REASONS[rank]}"
     if rank == "silent" and balancing.hash_policies:
         return "its agent does not respond; it keeps its hashed calls until a connection fails"
     if rank == "failing" and row is not None and _fails_only_in_gossip(row) and not balancing.panic_threshold:

@@ -140,3 +140,13 @@ async def test_services_and_nodes_that_a_caller_may_not_read_are_not_in_the_sums
     assert seen(every_node, Rule("service", "db", False, "read")) == {"db": (1, 0)}
     assert seen(Rule("node", "n1", False, "read"), Rule("service", "api", False, "read")) == {"api": (1, 0)}
     assert seen() == {}
+
+
+async def test_explain_calls_no_last_resort_healthy(api):
+    lost = {"CheckID": "serfHealth", "Name": "Serf Health Status", "Status": "critical"}
+    await register(api, "n1", service=sidecar("api"), checks=[lost])
+    await register(api, "n2", service=sidecar("web", "api"), checks=[UP])
+    explained = (await api.http.post("/v1/resources/explanation?source=web&destination=api")).json()
+    (instance,) = explained["Destinations"][0]["Instances"]
+    assert instance["State"] == "unhealthy"
+    assert instance["Reason"].startswith("its agent does not respond; it gets calls as a last resort")
