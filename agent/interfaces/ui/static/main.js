@@ -9,7 +9,7 @@ import { watchToken } from "./core/identity.js";
 import { currentNotices, say } from "./core/notices.js";
 import { Page } from "./core/page.js";
 import { drawNow, drawWith, redraw } from "./core/redraw.js";
-import { signInAddress, token } from "./core/session.js";
+import { markUnsaved, signInAddress, token } from "./core/session.js";
 import { BASE, CALLBACK, settings } from "./core/settings.js";
 import { caller, isOpen, isSignedOut, learn } from "./core/rights.js";
 import { nextScheme, scheme, schemes } from "./core/scheme.js";
@@ -200,6 +200,8 @@ document.addEventListener("click", (event) => {
 window.addEventListener("beforeunload", (event) => {
   if (isWriting()) event.preventDefault(); // the browser asks for confirmation
 });
+window.addEventListener("pagehide", () => markUnsaved(false));
+window.addEventListener("pageshow", redraw);
 window.addEventListener("popstate", () => {
   if (mayLeave()) enter();
   else history.pushState(null, "", page?.address); // restore the URL, which the browser has already changed
@@ -253,7 +255,10 @@ document.addEventListener("mesh-back", async () => {
   if (response?.ok && !response.headers.get("ETag")?.includes(settings.version)) sayOutdated();
 });
 
-drawWith(() => draw(document.body, view()));
+drawWith(() => {
+  draw(document.body, view());
+  markUnsaved(isWriting());
+});
 if (location.pathname === CALLBACK) await (await import("./core/sso.js")).finish();
 const invitation = new URLSearchParams(location.hash.slice(1)).get("invitation"); // browsers do not send a fragment
 if (invitation) await (await import("./core/sso.js")).redeem(invitation);

@@ -16,7 +16,7 @@ from agent.interfaces.ui.pages import Pages
 from agent.system.runtime import Runtime
 
 STATIC = resources.files("agent.interfaces.ui") / "static"
-BYTES_MAX = 375_000  # of all files, uncompressed: a phone loads them over a tunnel
+BYTES_MAX = 380_000  # of all files, uncompressed: a phone loads them over a tunnel
 
 
 @asynccontextmanager

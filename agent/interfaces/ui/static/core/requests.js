@@ -12,6 +12,7 @@ import { pause, seen, whenLeft } from "./tab.js";
 
 const KEPT_MAX = 500;
 const PAIRED_WITHIN = 100; // both sidecars report a request at almost the same time
+const SAME_TIME_S = 1; // the difference between two sidecars' times for one connection
 const RETRY_MS = 3000;
 
 let ids = 0;
@@ -80,7 +81,9 @@ export class Look {
   /** Add a record. The caller's and the destination's records of the same request are merged. @param {Record<string, any>} record */
   #add(record) {
     const partners = this.requests.slice(0, PAIRED_WITHIN).filter((known) => isOtherEnd(known, record));
-    const known = partners.find((one) => one.Path === record.Path) ?? partners[0];
+    const distance = (/** @type {Seen} */ one) => Math.abs(one.AtS - record.AtS);
+    if (!record.Method) partners.sort((a, b) => distance(a) - distance(b));
+    const known = partners.find((one) => (record.Method ? one.Path === record.Path : hasSameBytes(one, record))) ?? partners[0];
     /** @type {Seen["records"]} */
     const records = { ...known?.records, [record.Direction]: record };
     const one = { ...(records.outbound ?? record), id: known?.id ?? (ids += 1), records };
@@ -96,8 +99,24 @@ export class Look {
  * @param {Seen} known @param {Record<string, any>} record
  */
 function isOtherEnd(known, record) {
-  if (!record.RequestId || record.RequestId !== known.RequestId || record.Direction in known.records) return false;
+  if (record.RequestId !== known.RequestId || record.Direction in known.records) return false;
   const [caller, called] = record.Direction === "outbound" ? [record, known] : [known, record];
+  if (!record.RequestId && !isSameConnection(caller, called)) return false;
   const isSamePair = caller.Service === called.Source && [called.Service, ""].includes(caller.Destination);
   return isSamePair && caller.Method === called.Method && [caller.Status, 0].includes(called.Status);
+}
+
+/**
+ * Return true if two records can be of one TCP connection, which has no ID. A reset or a denial makes the sizes differ, and
+ * the hosts' clocks the start times, so one of them must match.
+ * @param {Record<string, any>} caller @param {Record<string, any>} called
+ */
+function isSameConnection(caller, called) {
+  const isNear = (/** @type {string} */ field) => Math.abs(caller[field] - called[field]) < SAME_TIME_S;
+  return !caller.Method && caller.Endpoint && caller.Destination && isNear("DurationS") && (isNear("AtS") || hasSameBytes(caller, called));
+}
+
+/** @param {Record<string, any>} one @param {Record<string, any>} other */
+function hasSameBytes(one, other) {
+  return one.BytesSent === other.BytesSent && one.BytesReceived === other.BytesReceived;
 }

@@ -12,6 +12,8 @@ import { settings } from "./settings.js";
 
 const KEY = "mesh.token";
 const EPOCH = "mesh.epoch";
+const UNSAVED = "mesh.unsaved.";
+const OWN_MARK = UNSAVED + randomId();
 
 /** Return the token, or an empty string if there is none. */
 export function token() {
@@ -47,10 +49,35 @@ export function signInAddress() {
 /** Remove the tokens from every tab of this browser. They stay valid. */
 export function signOut() {
   localStorage.removeItem(KEY);
+  for (const mark of otherMarks()) localStorage.removeItem(mark); // a crashed tab has left its mark behind
   startEpoch();
+}
+
+/** Record whether a sign-out would lose edits in this tab. A frozen tab could not respond to a question. @param {boolean} hasEdits */
+export function markUnsaved(hasEdits) {
+  if (hasEdits && token()) localStorage.setItem(OWN_MARK, "");
+  else localStorage.removeItem(OWN_MARK);
+}
+
+/** Ask for confirmation if another tab has unsaved edits. */
+export function maySignOut() {
+  return !otherMarks().length || confirm("Another tab has unsaved changes. Sign it out and discard them?");
+}
+
+/** Ask likewise before a sign-in that removes the other tabs' token. @param {{stay?: boolean}} options */
+export function maySignIn({ stay }) {
+  return stay || !localStorage.getItem(KEY) || maySignOut();
+}
+
+function otherMarks() {
+  return Object.keys(localStorage).filter((key) => key.startsWith(UNSAVED) && key !== OWN_MARK);
+}
+
+function randomId() {
+  return crypto.getRandomValues(new Uint32Array(2)).join("-");
 }
 
 function startEpoch() {
   sessionStorage.removeItem(KEY);
-  localStorage.setItem(EPOCH, crypto.getRandomValues(new Uint32Array(2)).join("-"));
+  localStorage.setItem(EPOCH, randomId());
 }

@@ -39,6 +39,7 @@ export const screen = {
     return [
       form(page, { ...asked, ...page.state.typed }),
       recentDenials(page, asked),
+      omissions(page, asked),
       failure ? h("p", { class: "notice failing" }, visible(failure.message)) : data ? explanation(page, data) : h("p", { class: "none" }, page.readings.has("found") || page.readings.has("denied") ? "Loading…" : hint),
     ];
   },
@@ -82,14 +83,27 @@ function recentDenials(page, { source, destination }) {
   );
 }
 
+/** Render what the request lacks of the real one that has led here. @param {Page} page @param {Record<string, string>} asked */
+function omissions(page, { source }) {
+  const omitted = page.query.get("omitted");
+  const requests = h("a", { href: page.link(["requests"], { source, headers: "yes" }) }, "record a request with them");
+  return omitted && h(
+    "p",
+    { class: "notice warning" },
+    "This is not the recorded request, so its route and decision may differ. ",
+    omitted === "*" ? ["Its headers and query were not recorded. Enter them above, or ", requests, "."] : ["These headers were hidden: ", name(omitted), "."],
+  );
+}
+
 /** @param {Page} page @param {Record<string, string>} asked */
 function form(page, asked) {
   const names = page.answers.mesh.Services.map((/** @type {any} */ one) => one.Name);
   const submit = (/** @type {any} */ event) => {
     event.preventDefault();
     const fields = Object.entries({ ...askedOf(page), ...page.state.typed });
+    const isEdited = Object.keys(page.state.typed ?? {}).length > 0;
     page.change({ typed: {} });
-    page.set(Object.fromEntries(fields.map(([key, value]) => [key, String(value).trim()])));
+    page.set({ ...Object.fromEntries(fields.map(([key, value]) => [key, String(value).trim()])), ...(isEdited && { omitted: null }) });
     page.readings.get("found")?.refresh(); // the rules may have changed, even if the request has not
   };
   const typed = (/** @type {any} */ event) => page.change({ typed: { ...page.state.typed, [event.target.name]: event.target.value } });

@@ -20,6 +20,7 @@ const FILTERS = {
   status: ["Status", "Status, such as 503 or 5xx"],
 };
 const SHOWN_MAX = 200;
+const HIDDEN = "(hidden)"; // the value of a header with credentials
 
 /** Descriptions of the common response flags of the access log. @type {Record<string, string>} */
 const FLAGS = {
@@ -166,17 +167,20 @@ function answer(one) {
   return state(tone, one.Status ? `${one.Status}${called}${isRefused ? " denied" : ""}` : isRefused ? "denied" : one.Method ? "no response" : isFailed ? "failed" : "closed");
 }
 
-/** Return the address at which the current rules explain a request like this one. @param {Page} page @param {Seen} one */
-function explainAddress(page, one) {
+/** Render the link that explains a request like this one. It passes on which headers were not recorded. @param {Page} page @param {Seen} one */
+function explainLink(page, one) {
   const [source, destination] = ends(one);
-  const shown = one.RequestHeaders.filter((/** @type {string[]} */ [, value]) => !value.startsWith("("));
+  /** @type {string[][]} */
+  const headers = one.RequestHeaders;
+  const shown = headers.filter(([, value]) => value !== HIDDEN);
+  const omitted = one.Method && !page.query.has("headers") ? "*" : headers.filter(([, value]) => value === HIDDEN).map(([key]) => key).join(", ");
   const header = [one.Authority && ["host", one.Authority], ...shown].filter(Boolean).map((pair) => pair.join(": ")).join("\n");
-  return source && one.Destination ? page.link(["explain"], { source, destination, method: one.Method, path: one.Path, header }) : "";
+  const href = page.link(["explain"], { source, destination, method: one.Method, path: one.Path, header, omitted });
+  return source && one.Destination && h("p", null, h("a", { href }, "Explain a similar request", omitted && ", without some of its headers,", " with the current rules"));
 }
 
 /** @param {Page} page @param {Seen} one */
 function details(page, one) {
-  const address = explainAddress(page, one);
   return h("tr", { key: `${one.id} details` }, h(
     "td",
     { colspan: 5, class: "details" },
@@ -189,13 +193,13 @@ function details(page, one) {
       ["Attempts", one.Attempts > 1 ? whole(one.Attempts) : null],
       ["Route", visible(one.Route)],
       ["Host", visible(one.Authority)],
-      ["Sent", bytes(one.BytesSent)],
-      ["Received", bytes(one.BytesReceived)],
+      ["Sent by the source", bytes(one.BytesReceived)], // a proxy receives what its caller sends
+      ["Received by the source", bytes(one.BytesSent)],
       ["Duration", latency(one.DurationS * 1000)],
       ["Request ID", visible(one.RequestId)],
     ]),
     [["Request headers", one.RequestHeaders], ["Response headers", one.ResponseHeaders]].map(([title, headers]) =>
       headers.length > 0 && [h("h3", null, title), h("pre", null, headers.map((/** @type {string[]} */ [header, value]) => `${visible(header)}: ${visible(value)}\n`))]),
-    address && h("p", null, h("a", { href: address }, "Explain a similar request with the current rules")),
+    explainLink(page, one),
   ));
 }

@@ -7,7 +7,7 @@ import { followToken, leave } from "../core/identity.js";
 import { facts, when } from "../core/parts.js";
 import { minor, once } from "../core/reads.js";
 import { caller, isOpen } from "../core/rights.js";
-import { signIn, token } from "../core/session.js";
+import { maySignIn, maySignOut, signIn, token } from "../core/session.js";
 import { begin } from "../core/sso.js";
 import { name, visible } from "../core/text.js";
 
@@ -25,7 +25,7 @@ export const screen = {
       providers(page),
       form(page),
       h("p", { key: "leave" }, token()
-        ? h("button", { type: "button", onclick: leave }, "Sign out")
+        ? h("button", { type: "button", onclick: () => maySignOut() && leave() }, "Sign out")
         : h("a", { href: backOf(page) ?? page.link([]), onclick: () => (caller.staysAnonymous = true) }, "Continue without signing in")),
     ];
   },
@@ -50,7 +50,7 @@ function providers(page) {
   /** @type {{Name: string, DisplayName: string}[]} */
   const methods = page.answers.methods ?? [];
   const button = (/** @type {typeof methods[0]} */ { Name, DisplayName }) =>
-    h("button", { key: Name, type: "button", class: "main", onclick: () => begin(Name, { stay: page.state.stay ?? false, back: backOf(page) }) }, "Sign in with ", name(DisplayName || Name));
+    h("button", { key: Name, type: "button", class: "main", onclick: () => maySignIn(page.state) && begin(Name, { stay: page.state.stay ?? false, back: backOf(page) }) }, "Sign in with ", name(DisplayName || Name));
   return methods.length > 0 && h("div", { key: "providers", class: "fields" }, methods.map(button));
 }
 
@@ -87,6 +87,7 @@ async function enter(event, page) {
   const { stay = false } = page.state;
   const secret = (page.state.secret ?? "").trim();
   if (!secret) return page.change({ failure: "Enter the secret ID of a token." });
+  if (!maySignIn({ stay })) return;
   page.change({ isAsking: true });
   try {
     await request("GET", "/v1/acl/token/self", { secret });
