@@ -3,7 +3,7 @@
 The order of the suspects is that of `mesh.traffic_metrics.suspects`. What could not be read is unknown, never healthy.
 """
 
-from collections.abc import Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from typing import Annotated, Final, Literal
 
 import msgspec
@@ -64,6 +64,9 @@ class ServiceHealth(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     has_fault: Annotated[bool, Meta(description="False if at most its calls are denied, or have stopped")] = False
     is_recovering: Annotated[bool, Meta(description="True if its calls have failed, but the latest succeed")] = False
     left_with: Annotated[str, Meta(description="The node with which its last instance has left, if any")] = ""
+    routing_problems: Annotated[
+        tuple[str, ...], Meta(description="Its `Problems` in `/v1/mesh/routing`, if it is among the first with a fault")
+    ] = ()
 
 
 class Cause(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
@@ -97,10 +100,17 @@ class Health(Assessment, frozen=True, kw_only=True):
     traffic: Traffic | None
 
 
-def assess(overview: Overview | None, traffic: Traffic | None, nodes: Nodes, *, is_partial: bool = False) -> Assessment:
+def assess(
+    overview: Overview | None,
+    traffic: Traffic | None,
+    nodes: Nodes,
+    *,
+    is_partial: bool = False,
+    routing_problems: Mapping[str, Sequence[str]] | None = None,
+) -> Assessment:
     """Judge the cluster. An input is None if it could not be read. `is_partial` is true if ACLs hide a part of it."""
     troubled = tuple(node for node in nodes.nodes if node.why)
-    judge = _Judge(overview, traffic, troubled, is_partial=is_partial)
+    judge = _Judge(overview, traffic, troubled, routing_problems or {}, is_partial=is_partial)
     services = sorted(map(judge.service, judge.names()), key=judge.place)
     causes = tuple(judge.causes(services, nodes.quorum))
     unknown = nodes.unknown
@@ -125,12 +135,19 @@ class _Judge:
     """The inputs, by the folded names of the services."""
 
     def __init__(
-        self, overview: Overview | None, traffic: Traffic | None, nodes: Sequence[NodeState], *, is_partial: bool
+        self,
+        overview: Overview | None,
+        traffic: Traffic | None,
+        nodes: Sequence[NodeState],
+        routing_problems: Mapping[str, Sequence[str]],
+        *,
+        is_partial: bool,
     ) -> None:
         self._is_read = overview is not None and traffic is not None
         self._has_catalog = overview is not None and not is_partial
         self._traffic = traffic = traffic or Traffic(0, (), (), ())
         self._nodes = nodes
+        self._routing_problems = {fold(name): tuple(problems) for name, problems in routing_problems.items()}
         self._registered = {fold(service.name): service for service in (overview.services if overview else ())}
         self._called: dict[str, list[ServiceRow]] = {}  # a row for each protocol
         for row in traffic.services:
@@ -173,10 +190,11 @@ class _Judge:
         denying = {fold(edge.destination) for edge in self._outbound.get(key, ()) if edge.denied}
         failing = (edge.source for edge in self._inbound.get(key, ()) if _has_error_rate(edge))
         affected = suspect.affected if suspect else tuple(dict.fromkeys(filter(None, failing)))
+        routing_problems = self._routing_problems.get(key, ())
         return ServiceHealth(
             name=name,
             state=state,
-            why="; ".join(filter(None, (self._condition(name), self._symptom(key, upstreams)))),
+            why="; ".join(filter(None, (self._condition(name), *routing_problems, self._symptom(key, upstreams)))),
             role=self._role(name, affected, is_explained=bool(upstreams)) if has_problem else "",
             caused_by=tuple(upstreams),
             denied_by=tuple(upstream for upstream in upstreams if fold(upstream) in denying),
@@ -184,6 +202,7 @@ class _Judge:
             has_fault=self._fault(key) in _PROBLEMS,
             is_recovering=self._is_recovering(key),
             left_with=self._lost[key][1] if key in self._lost else "",
+            routing_problems=routing_problems,
         )
 
     def _state(self, key: str) -> State:

@@ -1,10 +1,13 @@
 """A service's effective routes, subsets and policies for display, each with the source that set it."""
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, TypedDict
 
 import msgspec
 
+from mesh.errors import ConfigError
+from mesh.model.catalog import TERMINATING_KIND
+from mesh.model.check import ServiceHealth
 from mesh.model.config_entry import ConfigEntry
 from mesh.model.match import RouteMatch
 from mesh.names import fold
@@ -16,9 +19,10 @@ from mesh.proxy.description import (
     describe_tcp_action,
 )
 from mesh.proxy_settings import ProxySettings
+from mesh.proxyconfig.endpoints import matching_instances
 from mesh.proxyconfig.port_routes import called_protocol
 from mesh.resources.names import labels_in_filter, spellings
-from mesh.traffic.chain import ChainTarget, TracedChain, trace_chain
+from mesh.traffic.chain import Chain, ChainTarget, Instances, TracedChain, trace_chain
 from mesh.traffic.effective import ServiceConfig, TrafficConfig, forward_all, general_config, may_carry_http
 from mesh.traffic.neutral import TargetPolicy, target_names
 from mesh.traffic.ports import ServicePorts
@@ -99,12 +103,17 @@ class Routing(TypedDict):
     TcpRoutes: Annotated[list[EffectiveRoute], "The TCP and TLS routes, for the ports whose protocol is not HTTP"]
     Subsets: Annotated[list[EffectiveSubset], "The subsets of the service"]
     Policies: Annotated[list[EffectivePolicy], "The settings for calls to the routes' targets"]
+    Problems: Annotated[list[str], "The service's subsets that get traffic but have no instances, in words"]
 
 
 def describe_routing(
-    service: str, ports: ServicePorts, config: TrafficConfig, *, caller_namespace: str, datacenter: str
+    service: str, rows: Sequence[ServiceHealth], config: TrafficConfig, *, caller_namespace: str, datacenter: str
 ) -> Routing:
-    """Describe the routing of calls from a namespace to a service. Raise ConfigError if it does not compile."""
+    """Describe the routing of calls from a namespace to a service. Raise ConfigError if it does not compile.
+
+    `rows` are the service's instances in the mesh.
+    """
+    ports = ServicePorts(row.service for row in rows)
     config = config.seen_from(caller_namespace)
     traced, own = trace_chain(service, config, datacenter=datacenter), config.service(service)
     chain = traced.chain
@@ -124,16 +133,16 @@ def describe_routing(
     tcp_sources.append(own.shift.source if own.shift else None)  # a canary can add a last rule
     protocol = called_protocol(chain, ports, ports.default)
     has_http = any(map(may_carry_http, [one["Protocol"] for one in named] or [protocol]))
+    routes = list(_routes(traced, own)) if has_http or not chain.tcp_routes else []
+    tcp_routes = [describe_tcp_route(rule, source) for rule, source in zip(chain.tcp_routes, tcp_sources, strict=False)]
     return {
         "Service": service,
         "Protocol": protocol,
         "ProtocolSources": _sources((own.protocol.source,)),
         "CallerNamespaces": [one for one in config.caller_namespaces({service, *names}) if one],
         "Ports": named,
-        "Routes": list(_routes(traced, own)) if has_http or not chain.tcp_routes else [],
-        "TcpRoutes": [
-            describe_tcp_route(rule, source) for rule, source in zip(chain.tcp_routes, tcp_sources, strict=False)
-        ],
+        "Routes": routes,
+        "TcpRoutes": tcp_routes,
         "Subsets": [
             {
                 "Name": name,
@@ -145,7 +154,29 @@ def describe_routing(
             for name, one in sorted(own.subsets.items())
         ],
         "Policies": _policies(traced, config),
+        "Problems": list(_empty_subsets(chain, (*routes, *tcp_routes), rows, datacenter)),
     }
+
+
+def _empty_subsets(
+    chain: Chain, routes: Iterable[EffectiveRoute], rows: Sequence[ServiceHealth], datacenter: str
+) -> Iterator[str]:
+    """Describe the service's subsets that get traffic, but have neither an instance nor a failover elsewhere."""
+    if not rows or any(row.service.kind == TERMINATING_KIND for row in rows):  # a gateway applies the filter itself
+        return
+
+    def is_empty(group: Instances) -> bool:
+        if group.elsewhere or group.rival_filter is not None or fold(group.service) != fold(chain.service):
+            return False
+        try:
+            return not matching_instances(rows, group.filter, datacenter)
+        except ConfigError:
+            return True  # as in the proxies
+
+    used = {one["Target"] for route in routes for one in route["Destinations"] if one["Percent"]}
+    for target in (chain.target, *chain.targets):
+        if target.name in used and (subset := parse_target(target.name)[1]) and all(map(is_empty, target.instances)):
+            yield f"the subset {subset} of {chain.service} has no instances"
 
 
 def destination_services(found: Routing) -> list[str]:

@@ -527,6 +527,7 @@ class Api:
                 status=status,
                 journal=journal,
                 members=members,
+                routing_problems=DiscoveryChainApi(backend, datacenter).routing_problems,
             ).routes(),
             *RouteMetricsApi(datacenter, lambda token, call: backend.on_behalf(token).ask(call)).routes(),
             *EgressApi(datacenter, signals, partial(read_pairs, backend)).routes(),

@@ -174,3 +174,9 @@ def test_a_lost_quorum_is_the_first_cause_and_no_node_is_healthy_then():
     health = assess(None, None, nodes := Nodes(quorum=quorum_of("", PEERS, members), nodes=gossip_states(members)))
     assert (health.state, causes(health)) == ("failing", ["quorum", "s2", "s3"])
     assert [node.state for node in nodes.nodes] == ["failing", "failing", "unknown"]
+
+
+def test_an_empty_subset_is_named_as_the_reason_of_failed_calls():
+    problem, traffic = "the subset v2 of api has no instances", calls(("web", "api", {"failed": 50}))
+    (api,) = assess(Overview(services=(service("api"),)), traffic, NODES, routing_problems={"api": [problem]}).services
+    assert (api.state, api.why, api.routing_problems) == ("failing", problem, (problem,))

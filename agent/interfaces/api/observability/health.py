@@ -3,7 +3,7 @@
 Both respond without a leader, with what gossip knows, and name what they could not read.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from typing import Annotated, cast
 
@@ -32,11 +32,13 @@ from mesh.errors import (
 )
 from mesh.gossip.members import Member
 from mesh.model.change import Journal
+from mesh.model.destinations import is_local
 from mesh.model.query import ListChecksInState, ListNodes, ReadOptions
 
 Handler = Callable[[ApiRequest], Awaitable[ApiResponse]]
 # These are about the request, so that nothing can be read.
 _REQUEST_ERRORS = (DatacenterAway, InvalidRequest, PermissionDenied, UnknownDatacenter, UnknownToken)
+_ROUTINGS_MAX = 4  # of the first causes, because each is compiled for each request
 
 
 class ClusterHealth(health.Assessment, frozen=True, kw_only=True):
@@ -58,9 +60,11 @@ class StatesApi(Endpoints):
         status: Callable[[], Awaitable[StatusResponse]],
         journal: Callable[[], Awaitable[Journal]],
         members: Callable[[], Awaitable[Sequence[Member]]],
+        routing_problems: Callable[[str], Awaitable[Sequence[str]]],
     ) -> None:
         self._backend, self._overview, self._traffic = backend, overview, traffic
         self._status, self._journal, self._members = status, journal, members
+        self._routing_problems = routing_problems
 
     @route(
         "GET /v1/mesh/health",
@@ -86,7 +90,19 @@ class StatesApi(Endpoints):
             bodies.append(body)
         overview, traffic = bodies
         found = health_of(overview, traffic, nodes, is_partial=is_partial)
+        if problems := await self._read_routing_problems(request, found):
+            found = health_of(overview, traffic, nodes, is_partial=is_partial, routing_problems=problems)
         return json_response(found, headers=filtered_header(request, is_filtered=is_partial))
+
+    async def _read_routing_problems(self, request: ApiRequest, found: health.Assessment) -> dict[str, Sequence[str]]:
+        """Return the routing problems of the first services with a fault."""
+        faulty = [one.name for one in found.services if one.has_fault and not one.caused_by and is_local(one.name)]
+        problems: dict[str, Sequence[str]] = {}
+        for service in faulty[:_ROUTINGS_MAX]:
+            with suppress(MeshError):  # the fault is reported without this cause
+                if request.rights.allows("service", "read", service) and (own := await self._routing_problems(service)):
+                    problems[service] = own
+        return problems
 
     @route(
         "GET /v1/mesh/nodes",
@@ -129,7 +145,12 @@ def _is_partial(request: ApiRequest) -> bool:
 
 
 def health_of(
-    overview: bytes | None, traffic: bytes | None, nodes: Nodes, *, is_partial: bool = False
+    overview: bytes | None,
+    traffic: bytes | None,
+    nodes: Nodes,
+    *,
+    is_partial: bool = False,
+    routing_problems: Mapping[str, Sequence[str]] | None = None,
 ) -> ClusterHealth:
     """Judge the bodies of the overview and of the traffic metrics, and pass them on as they are."""
     assessment = health.assess(
@@ -137,6 +158,7 @@ def health_of(
         msgspec.json.decode(traffic, type=traffic_metrics.Traffic) if traffic else None,
         nodes,
         is_partial=is_partial,
+        routing_problems=routing_problems,
     )
     return ClusterHealth(
         **asdict(assessment),

@@ -23,12 +23,11 @@ from mesh.model.config_entry import PROXY_DEFAULTS
 from mesh.model.query import GetCaRoots, GetConfigEntry, ListVirtualIps, ReadMeta, ReadOptions, ReadQuery
 from mesh.names import fold
 from mesh.traffic.graph import Overrides, compile_graph
-from mesh.traffic.ports import ServicePorts
 
 _OVERRIDES = ("OverrideProtocol", "OverrideConnectTimeout", "OverrideMeshGateway")
 _GATEWAY_MODES = frozenset(("", "none", "local", "remote"))
 
-_Metas = dict[ReadQuery[object], ReadMeta]
+_Metas = list[tuple[ReadQuery[object], ReadMeta]]
 _Compile = Callable[[str, ReadOptions], Awaitable[tuple[Mapping[str, object], _Metas]]]
 
 
@@ -79,22 +78,22 @@ class DiscoveryChainApi(StateFamily):
             if request.params.datacenter():  # have that datacenter authorize the token; later reads do not use it
                 await self._backend(request).read(GetConfigEntry("service-defaults", service), options)
             json_form, metas = await compile_service(service, options)
-            result = ReadResult.of_all(metas.values(), options)
+            result = ReadResult.of_all([meta for _query, meta in metas], options)
             is_new = result.meta.index > blocking.min_index if first is None else json_form != first
             remaining_s = until - trio.current_time()
             if is_new or not blocking.min_index or remaining_s <= 0:
                 return result.response(json_form)
             first = json_form
             # Each query waits from its own index, because a write may have come between two of the reads.
-            waits = [partial(_wait, query, meta.index) for query, meta in metas.items()]
+            waits = [partial(_wait, query, meta.index) for query, meta in metas]
             await self._when_any_changed(request, (), *waits, options=replace(blocking, wait_s=remaining_s))
 
     async def _routing(self, namespace: str, service: str, options: ReadOptions) -> tuple[Routing, _Metas]:
         """Describe the service's routing. Also return the queries whose results it depends on, with their metadata."""
         located = Located(self._agents_own)
-        await located.read((service,))
-        ports = ServicePorts(row.service for row in located.instances[service])
-        describe = partial(describe_routing, service, ports, caller_namespace=namespace, datacenter=self._datacenter)
+        instances = await self._agents_own.read(health_of(service), options)
+        rows = located.instances[service] = instances.value
+        describe = partial(describe_routing, service, rows, caller_namespace=namespace, datacenter=self._datacenter)
         while True:  # the namespaces of the destinations decide which resources refer to them
             namespaces = located.homes
             try:
@@ -109,7 +108,13 @@ class DiscoveryChainApi(StateFamily):
         if not found["ProtocolSources"]:
             stored = await self._agents_own.read(GetConfigEntry(*PROXY_DEFAULTS), options)
             found = with_tcp_source(found, stored.value)
-        return found, metas
+        if instances.meta.is_less:  # the agent's token may hide a subset's instances
+            found["Problems"] = []
+        return found, [(health_of(service), instances.meta), *metas.items()]
+
+    async def routing_problems(self, service: str) -> list[str]:
+        """Return the `Problems` of a service's routing. The caller must check the permission. Raises MeshError."""
+        return (await self._routing("", service, ReadOptions()))[0]["Problems"]
 
     async def _chain(
         self, request: ApiRequest, overrides: Overrides, service: str, options: ReadOptions
@@ -133,7 +138,7 @@ class DiscoveryChainApi(StateFamily):
             overrides=overrides,
             virtual_ip=next((one for one in addresses.value if fold(one.service) == fold(service)), None),
         )
-        return {"Chain": chain}, {GetCaRoots(): roots.meta, ListVirtualIps(): addresses.meta, **metas}
+        return {"Chain": chain}, [(GetCaRoots(), roots.meta), (ListVirtualIps(), addresses.meta), *metas.items()]
 
 
 async def _wait(query: ReadQuery[object], index: int, backend: Backend, options: ReadOptions) -> None:

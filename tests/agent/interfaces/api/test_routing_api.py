@@ -5,6 +5,8 @@ import json
 import trio
 import trio.testing
 
+from tests.agent.interfaces.api.registrations import register, sidecar
+
 GROUPS = {"Canary": "mesh/v1", "HTTPRoute": "gateway.networking.k8s.io/v1"}
 SUBSETS = {version: {"Filter": f"Service.Meta.version == {version}"} for version in ("v1", "v2")}
 CANARY = {"host": "api", "from": "v1", "to": "v2", "percent": 25}
@@ -194,3 +196,30 @@ async def test_a_splitter_is_the_source_of_its_split_of_connections(api):
     splits = [{"Weight": 90, "ServiceSubset": "v1"}, {"Weight": 10, "ServiceSubset": "v2"}]
     await write(api, "service-splitter", "api", {"Splits": splits})
     assert [sources(route) for route in (await routing(api))["TcpRoutes"]] == [["service-splitter api"]]
+
+
+async def test_a_subset_that_gets_traffic_without_instances_is_a_problem(api, nursery):
+    for node, version in (("n1", "v1"), ("n2", "v2")):
+        await register(api, node, service=sidecar("api") | {"Meta": {"version": version}})
+    await apply(api, "Canary", "rollout", CANARY | {"percent": 50})
+    before = await api.get("/v1/mesh/routing/api")
+    assert before.json()["Problems"] == []
+
+    async def leave() -> None:
+        await trio.testing.wait_all_tasks_blocked(0.05)
+        await api.put("/v1/catalog/deregister", {"Node": "n2"})
+
+    nursery.start_soon(leave)
+    after = await routing(api, index=before.headers["x-consul-index"], wait="1m")
+    assert after["Problems"] == ["the subset v2 of api has no instances"]
+    await apply(api, "Canary", "rollout", CANARY | {"percent": 0})
+    assert (await routing(api))["Problems"] == []
+
+
+async def test_an_empty_subset_with_a_failover_is_no_problem(api):
+    await register(api, "n1", service=sidecar("api") | {"Meta": {"version": "v1"}})
+    resolver = {"Subsets": SUBSETS, "DefaultSubset": "v2"}
+    await write(api, "service-resolver", "api", resolver)
+    assert (await routing(api))["Problems"] == ["the subset v2 of api has no instances"]
+    await write(api, "service-resolver", "api", resolver | {"Failover": {"v2": {"ServiceSubset": "v1"}}})
+    assert (await routing(api))["Problems"] == []

@@ -18,7 +18,7 @@ import { versionReads, versions } from "./versions.js";
 /** @typedef {{Name: string, Numbers: number[], Protocol: string}} Port */
 /** @typedef {{Name: string, Filter: string, Labels: Record<string, string>, OnlyPassing: boolean, Sources: Source[]}} Subset */
 /** @typedef {{Targets: string[], Settings: string[], Sources: Source[]}} Policy */
-/** @typedef {{Protocol: string, ProtocolSources: Source[], CallerNamespaces: string[], Ports: Port[], Routes: Route[], TcpRoutes: Route[], Subsets: Subset[], Policies: Policy[]}} Routing */
+/** @typedef {{Protocol: string, ProtocolSources: Source[], CallerNamespaces: string[], Ports: Port[], Routes: Route[], TcpRoutes: Route[], Subsets: Subset[], Policies: Policy[], Problems: string[]}} Routing */
 
 /** @param {Page} page @param {string} service */
 export function routingReads(page, service) {
@@ -45,12 +45,13 @@ export function routing(page) {
   if (isGateway(page)) return gateway(page);
   if (page.answers.members[0]?.Service.Kind === "mesh-gateway") return h("p", { class: "none" }, "This gateway has no routes. It relays each connection to the service that its caller names.");
   /** @type {Routing} */
-  const { Protocol, ProtocolSources, CallerNamespaces, Ports, Routes, TcpRoutes, Subsets, Policies } = page.answers.routing;
+  const { Protocol, ProtocolSources, CallerNamespaces, Ports, Routes, TcpRoutes, Subsets, Policies, Problems } = page.answers.routing;
   const isOwn = (/** @type {Source} */ { Name }) => Name === page.params.name;
   const hasRules = [...Routes, ...TcpRoutes, ...Subsets].some(({ Sources }) => Sources.length) || [...ProtocolSources, ...Policies.flatMap(({ Sources }) => Sources)].some(isOwn);
   if (!hasRules && page.answers.members.length === 0) return h("p", { class: "none" }, name(page.params.name), " has no routing rules, and no instance that your token can read.");
   const source = { title: "Source", cell: (/** @type {{Sources: Source[]}} */ { Sources }) => sources(page, Sources) };
   return [
+    Problems.map((text) => h("p", { class: "notice failing" }, "Calls fail because ", name(text), ".")),
     facts([
       ["Protocol", Protocol],
       ["Protocol set by", sources(page, ProtocolSources)],
