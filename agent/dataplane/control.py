@@ -108,7 +108,7 @@ class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True):
         return f"Ping(clock_ahead_s={self.clock_ahead_s})"
 
 
-class Stats(msgspec.Struct, frozen=True, tag=True):
+class Stats(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A request for the first page of the worker's metrics, or with `continues` for the next one."""
 
     continues: bool = False

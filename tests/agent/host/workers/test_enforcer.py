@@ -5,7 +5,6 @@ import signal
 
 import pytest
 import trio
-from msgspec.structs import replace
 
 from agent.dataplane.control import Drain, ListConnections
 from agent.dataplane.tls.contexts import client_context
@@ -13,8 +12,7 @@ from agent.host.workers import enforcer as enforcer_module
 from agent.host.workers.control_client import ControlClient, connect
 from agent.host.workers.supervisor import WorkerSupervisor
 from agent.system.runtime import Runtime
-from mesh.authz import SourceRule
-from tests.agent.host.workers.upgraded_host import OUTBOUND, echoes
+from tests.agent.host.workers.upgraded_host import OUTBOUND, denying, echoes, with_inbound
 from tests.support import crashes
 from tests.support.agents.clusters import until
 from tests.support.agents.processes import gone
@@ -24,15 +22,6 @@ from tests.tools.record_release import RELEASES
 WITHOUT_ENFORCEMENT = "174bd849"  # the last release whose workers cannot list their connections
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
-
-
-def with_inbound(config, **fields):
-    web, api, *others = config.sidecars
-    return replace(config, sidecars=(web, replace(api, inbound=replace(api.inbound, **fields)), *others))
-
-
-def denying(config, source="web"):
-    return with_inbound(config, intentions=(SourceRule(source, "deny"),))
 
 
 @pytest.fixture

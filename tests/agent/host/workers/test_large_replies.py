@@ -10,9 +10,7 @@ from agent.host.workers.previous_metrics import parse_series
 from mesh.errors import Unreachable
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
 from mesh.wire import WIRE_BYTES_MAX
-from tests.agent.host.workers.test_enforcer import denying
-from tests.agent.host.workers.test_retention import total
-from tests.agent.host.workers.upgraded_host import OUTBOUND, echoes
+from tests.agent.host.workers.upgraded_host import OUTBOUND, denying, echoes, total
 from tests.support.agents.clusters import until
 from tests.support.agents.workers import metrics_text
 from tests.support.host.deadlines import DEADLINE_S

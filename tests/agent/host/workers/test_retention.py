@@ -23,7 +23,7 @@ from agent.system.runtime import Runtime
 from mesh.errors import Unreachable
 from mesh.proxy.sidecar_config import WorkerConfig
 from mesh.wire import encode
-from tests.agent.host.workers.upgraded_host import OUTBOUND, RESPONSE, echoes
+from tests.agent.host.workers.upgraded_host import OUTBOUND, RESPONSE, echoes, total
 from tests.support import crashes
 from tests.support.agents.clusters import until
 from tests.support.agents.processes import gone
@@ -56,10 +56,6 @@ def reasons(workers):
 
 def hints(workers):
     return list(check_proxies(msgspec.convert({"Problems": [], "ReplacedWorkers": replaced_rows(workers)}, Proxies)))
-
-
-def total(text, name):
-    return sum(float(value) for value in re.findall(rf"(?m)^{name}(?:{{.*}})? (\S+)$", text))
 
 
 async def test_a_connection_outlives_two_upgrades_and_a_restart_but_not_a_third_upgrade(host):

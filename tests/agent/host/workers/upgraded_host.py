@@ -1,5 +1,6 @@
 """A host whose agent a test restarts and upgrades, while its real workers keep running."""
 
+import re
 from contextlib import asynccontextmanager
 
 import trio
@@ -7,6 +8,7 @@ from msgspec.structs import replace
 
 from agent.host.workers.groups import HostWorkers
 from agent.system.runtime import Runtime
+from mesh.authz import SourceRule
 from mesh.proxy.retention import Build
 from tests.support.agents.workers import Authority, WorkerProcess
 from tests.support.host.deadlines import DEADLINE_S
@@ -68,3 +70,16 @@ async def echoes(stream):
         return await stream.receive_some() == b"\0ping"
     except trio.BrokenResourceError:
         return False
+
+
+def with_inbound(config, **fields):
+    web, api, *others = config.sidecars
+    return replace(config, sidecars=(web, replace(api, inbound=replace(api.inbound, **fields)), *others))
+
+
+def denying(config, source="web"):
+    return with_inbound(config, intentions=(SourceRule(source, "deny"),))
+
+
+def total(text, name):
+    return sum(float(value) for value in re.findall(rf"(?m)^{name}(?:{{.*}})? (\S+)$", text))
