@@ -72,9 +72,11 @@ def _filter(failure: Failure) -> Filter | None:
     if failure.counted:
         return None
     if is_response(failure.cause):
-        return Filter("inbound", service=failure.service, status=code if kind == "status" else "")
+        return Filter(direction="inbound", service=failure.service, status=code if kind == "status" else "")
     return (
-        None if failure.cause else Filter("outbound", target=failure.service, status="5xx" if failure.is_http else "")
+        None
+        if failure.cause
+        else Filter(direction="outbound", target=failure.service, status="5xx" if failure.is_http else "")
     )
 
 

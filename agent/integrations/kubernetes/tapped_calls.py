@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable
 from contextlib import suppress
-from typing import Final, NamedTuple
+from typing import Final
 
 import msgspec
 import trio
@@ -16,7 +16,7 @@ TAP_S: Final = 4.0
 RETRY_S: Final = 60.0  # after a tap without a wanted call, and at least between two taps with one filter
 
 
-class Filter(NamedTuple):
+class Filter(msgspec.Struct, frozen=True, kw_only=True):
     """The parameters of /v1/mesh/tap."""
 
     direction: str
@@ -61,6 +61,6 @@ class TappedCalls:
         """Keep the former call if there is none now, because the metrics outlast a fix."""
         call = self.of(wanted)
         with trio.move_on_after(TAP_S), suppress(AgentError, Unreachable, msgspec.DecodeError):
-            lines = await self._agent.call("GET", "/v1/mesh/tap", params={**wanted._asdict(), "max": "1"})
+            lines = await self._agent.call("GET", "/v1/mesh/tap", params={**msgspec.structs.asdict(wanted), "max": "1"})
             call = next(filter(self._is_wanted, msgspec.json.Decoder(Call).decode_lines(lines)), call)
         self._samples[wanted] = _Sample(call=call, at=trio.current_time(), version=version)

@@ -64,7 +64,10 @@ async def _observe_denials(traffic: Traffic, egress: ObservedEgress, taps: Tappe
     at_callers = denied_pairs(ObservedEgress(tuple(row for row in recent if row.outcome != "unlisted")), now)
     filters = {
         (edge.source, edge.destination): Filter(
-            "inbound", source=edge.source, service=edge.destination, status="" if edge.protocol == "tcp" else "403"
+            direction="inbound",
+            source=edge.source,
+            service=edge.destination,
+            status="" if edge.protocol == "tcp" else "403",
         )
         for edge in traffic.edges
         if edge.denied
