@@ -30,6 +30,7 @@ LISTENERS = {
     "terminating._chain": "it takes the place of the destination's sidecar, behind any caller's listener",
     "mesh_gateway.render": "it relays mTLS between the sidecars of two datacenters",
     "external_listeners.transparent": "it passes connections to the other listeners, or out of the mesh",
+    "external_listeners._routing_by_host": "it combines the routes of the hosts' own listeners, by authority",
     "virtual._placeholder": "it holds or closes connections until the service is loaded",
     "gateway_waiting._chain": "it keeps a gateway's former routes until their backends are loaded",
     "gateway_port.registered_port_listeners": "it serves a gateway's own health checks",

@@ -57,13 +57,14 @@ SENT = [
             "outdated": None,
             "is_partial": False,
             "errors": [],
+            "proxy_keys": [],
             "forwarded": False,
         },
     ),
     (
         EdgesGatherCall(1.5),
         {"type": "edges_gather", "since_s": 1.5, "towards": "", "signals": None, "tap": None}
-        | {"proxies": False, "outdated": None, "flushes_pairs": False, "forwarded": False},
+        | {"proxies": False, "outdated": None, "flushes_pairs": False, "proxy_keys": None, "forwarded": False},
     ),
     (
         OperatorCall(ListServers(stale=True)),
