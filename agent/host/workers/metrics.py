@@ -2,6 +2,7 @@
 
 from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from itertools import chain
 
 import trio
@@ -60,7 +61,8 @@ class WorkerMetrics:
             of_replaced += [reader for reader in serving if reader.retired]  # since this scrape began
             current = [reader.latest for reader in serving if not reader.retired]
             former = [reader.latest for reader in of_replaced]
-            totals = await trio.to_thread.run_sync(self._statistics.merged, current, former)
+            merged = partial(self._statistics.merged, current, former, is_partial=bool(failures))
+            totals = await trio.to_thread.run_sync(merged)
         totals.scalars |= {"mesh_worker_starts": {(): starts}, "mesh_workers": {(): len(serving)}}
         return totals.text()
 

@@ -10,7 +10,7 @@ from agent.dataplane.telemetry.exposition import Labels, Scalars, Vectors, is_ga
 from agent.dataplane.telemetry.metrics import Vector, columns_of
 
 SERIES_MAX = 200_000  # per worker; further series are counted in mesh_metrics_series_dropped
-SERIES_KEPT_MAX = 50_000  # of exited workers; above this, those that no live worker reports are dropped
+SERIES_KEPT_MAX = 50_000  # of exited workers; above this, even a partial scrape drops those that it lacks
 
 _DROPPED = "mesh_metrics_series_dropped"
 _LATEST = ("envoy_server_live", "envoy_server_uptime")  # merged by maximum: a sum would be meaningless
@@ -77,8 +77,11 @@ class WorkerStatistics:
             grown = [(labels, _increase(vector, earlier.get(labels))) for labels, vector in vectors.items()]
             _merge(self._gone.vectors, name, grown, _sum)
 
-    def merged(self, serving: Sequence[Series], replaced: Sequence[Series] = ()) -> Series:
-        """Return the sum of the workers' series. Those of `replaced` workers must have been passed to `retire`."""
+    def merged(self, serving: Sequence[Series], replaced: Sequence[Series] = (), *, is_partial: bool = False) -> Series:
+        """Return the sum of the workers' series. Those of `replaced` workers must have been passed to `retire`.
+
+        `is_partial` is true if a worker has not responded.
+        """
         totals = Series()
         for one in serving:
             for name, numbers in one.scalars.items():
@@ -95,11 +98,14 @@ class WorkerStatistics:
                 zeros: Vector = (0,) * len(columns_of(name))
                 totals.vectors[name] = dict.fromkeys(vectors, zeros) | totals.vectors.get(name, {})
         if self._gone and totals:
-            self._add_gone(totals)
+            self._add_gone(totals, is_partial=is_partial)
         return totals
 
-    def _add_gone(self, totals: Series) -> None:
-        """Add the counters of exited workers. Omit listeners that are no longer served, as a single worker would."""
+    def _add_gone(self, totals: Series, *, is_partial: bool) -> None:
+        """Add the counters of exited workers. Forget listeners that are no longer served, as a single worker would.
+
+        If such a listener returned with only a part of its former count, Prometheus would count that part again.
+        """
         # A worker reports some counters only after their first event. Their labels show what is still served.
         served = set[Labels]().union(*totals.scalars.values(), *totals.vectors.values())
         kept = Series()
@@ -112,7 +118,7 @@ class WorkerStatistics:
             if shown_vectors := {labels: vector for labels, vector in vectors.items() if labels in reported}:
                 kept.vectors[name] = shown_vectors
                 _merge(totals.vectors, name, shown_vectors.items(), _sum)
-        if len(self._gone) > SERIES_KEPT_MAX:
+        if not is_partial or len(self._gone) > SERIES_KEPT_MAX:
             self._gone = kept
 
 

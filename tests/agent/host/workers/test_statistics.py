@@ -92,6 +92,14 @@ def test_a_counter_of_only_a_removed_worker_stays_while_its_target_is_served():
     assert lines(statistics.merged([series(("b", {"x": "1"}, 0))]))[1::2] == ['a{x="1"} 3', 'b{x="1"} 0']
 
 
+@pytest.mark.parametrize(("is_partial", "total"), [(False, 1), (True, 1001)])
+def test_a_removed_series_returns_without_the_counts_of_exited_workers(is_partial, total):
+    statistics = WorkerStatistics()
+    statistics.retire(series(("a", {"x": "1"}, 1000)), Series())
+    statistics.merged([series(("b", {}, 0))], is_partial=is_partial)
+    assert lines(statistics.merged([series(("a", {"x": "1"}, 1))]))[1] == f'a{{x="1"}} {total}'
+
+
 def test_a_replaced_worker_adds_its_counters_once_and_only_the_gauges_of_its_connections():
     current, former, latest = (series(("a", {}, n), ("x_cx_active", {}, 2), ("x_healthy", {}, 3)) for n in (1, 5, 8))
     statistics = WorkerStatistics()
