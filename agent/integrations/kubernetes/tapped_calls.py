@@ -16,7 +16,7 @@ TAP_S: Final = 4.0
 RETRY_S: Final = 60.0  # after a tap without a wanted call, and at least between two taps with one filter
 
 
-class Filter(msgspec.Struct, frozen=True, kw_only=True):
+class Filter(msgspec.Struct, frozen=True, kw_only=True, order=True):
     """The parameters of /v1/mesh/tap."""
 
     direction: str
