@@ -80,6 +80,8 @@ async def failures(mesh: ManifestMesh, kind: str, rows: Iterable[Row], common: I
 
     async def result(row: Row, spec: object) -> object:
         try:
+            if kind == "RequestAuthentication":  # the previous row's rules would stay while keys are awaited
+                await mesh.apply(*common, *row.beside)
             await mesh.apply(*common, *row.beside, manifest(kind, spec, namespace=row.namespace))
         except ConfigError as error:
             return error
