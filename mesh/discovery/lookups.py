@@ -2,9 +2,13 @@
 
 All lookups of one service share a *base query*, which returns every instance with its checks. Without a server, the
 host corrects that result with what it knows itself, filters it by ACLs, and then selects what the lookup asks for.
+
+Gossip cannot tell a dead host from one whose agent has stopped, and whose applications and workers still serve. The
+instances of a failed host are therefore a last resort, as they are for proxies (`mesh.health.ranks`): a lookup gets
+them only if it finds no healthy instance elsewhere.
 """
 
-from collections.abc import Iterable, Sized
+from collections.abc import Iterable, Sequence, Set, Sized
 from typing import Any, Final, cast
 
 import msgspec
@@ -44,7 +48,8 @@ class HostView(msgspec.Struct, frozen=True, kw_only=True):
 
     own: NodeHealth  # as the host would write it to the catalog
     unproven: frozenset[str] = frozenset()  # the checks that have not run since the agent started
-    gone: frozenset[str] = frozenset()  # the hosts that gossip reports as failed or left
+    failed: frozenset[str] = frozenset()  # the hosts whose agents do not respond to gossip
+    left: frozenset[str] = frozenset()  # the hosts that have left the cluster
 
 
 def is_service_lookup(query: ReadQuery[object]) -> bool:
@@ -124,10 +129,10 @@ def _with_indexes[RowT: (Node, Service, Check)](row: RowT, listed: RowT | None) 
 
 
 def as_seen_by(base: ReadQuery[object], value: object, host: HostView) -> object:
-    """Return a result without the instances of hosts that are gone. A list of services gains the host's own."""
+    """Return a result without the instances that are gone. A list of services gains the host's own."""
     if isinstance(base, ListServiceHealth):
         rows = cast(tuple[ServiceHealth, ...], value)
-        return tuple(row for row in rows if not (fold(row.node.node) in host.gone and _has_agent(row.checks)))
+        return tuple(row for row in rows if not _is_gone(row, host))
     if isinstance(base, ListServices) and isinstance(value, dict):
         own = run_to_end(tags_among(host.own.services))
         return {name: tuple(sorted({*value.get(name, ()), *own.get(name, ())})) for name in sorted({*value, *own})}
@@ -135,16 +140,37 @@ def as_seen_by(base: ReadQuery[object], value: object, host: HostView) -> object
         if fold(value.node.node) == fold(host.own.node.node):
             reserved = (service for service in value.services if is_server_service(service.service))
             return replace(value, services=(*reserved, *host.own.services))
-        if fold(value.node.node) in host.gone:
+        if fold(value.node.node) in host.left:
             return replace(value, services=())
+        if fold(value.node.node) in host.failed:
+            return replace(value, services=tuple(one for one in value.services if not is_server_service(one.service)))
     return value
 
 
-def _has_agent(checks: Iterable[Check]) -> bool:
-    return any(check.check_id == SERF_HEALTH_ID for check in checks)
+def _is_gone(row: ServiceHealth, host: HostView) -> bool:
+    """Return whether an instance's host has left, or has failed while the instance cannot be a last resort."""
+    may_serve = row.status != "critical" and not is_server_service(row.service.service)
+    return _is_on(row, host.left) or (_is_on(row, host.failed) and not may_serve)
 
 
-def select(query: ReadQuery[object], value: object, rights: AclAuthorizer) -> tuple[object, bool]:
+def _is_on(row: ServiceHealth, hosts: Set[str]) -> bool:
+    """Return whether an instance belongs to the agent of one of these hosts."""
+    return fold(row.node.node) in hosts and any(check.check_id == SERF_HEALTH_ID for check in row.checks)
+
+
+def failed_hosts(base: ReadQuery[object], value: object, host: HostView) -> frozenset[str]:
+    """Return the failed hosts that have one of a service's instances. Any other result has none."""
+    rows = cast(tuple[ServiceHealth, ...], value) if isinstance(base, ListServiceHealth) else ()
+    return frozenset(fold(row.node.node) for row in rows if _is_on(row, host.failed))
+
+
+def _preferred(rows: Sequence[ServiceHealth], failed: Set[str]) -> Sequence[ServiceHealth]:
+    """Return the instances without those of failed hosts, unless none of the others is healthy."""
+    others = [row for row in rows if not _is_on(row, failed)]
+    return others if any(row.status != "critical" for row in others) else rows
+
+
+def select(query: ReadQuery[object], value: object, rights: AclAuthorizer, failed: Set[str]) -> tuple[object, bool]:
     """Return a lookup's result from that of its base query, and whether ACLs have hidden a part of the latter."""
     base = base_of(query)
     results.require_read(rights, query)
@@ -156,9 +182,10 @@ def select(query: ReadQuery[object], value: object, rights: AclAuthorizer) -> tu
         return visible, is_less
     rows = sorted(visible, key=lambda row: fold(row.node.node) != fold(query.near))  # distances need a server
     if isinstance(query, ListServiceChecks):
-        checks = (check for row in rows if has_meta(row.node, query.node_meta) for check in row.checks)
-        return tuple(check for check in checks if check.service_id), is_less
+        rows = [row for row in rows if has_meta(row.node, query.node_meta)]
+        return tuple(check for row in _preferred(rows, failed) for check in row.checks if check.service_id), is_less
     rows = [row for row in rows if is_selected(row, query)]
     if isinstance(query, ListServiceNodes):
-        return tuple(ServiceNode(row.node, row.service) for row in rows), is_less
-    return tuple(row for row in rows if not query.passing_only or row.status == "passing"), is_less
+        return tuple(ServiceNode(row.node, row.service) for row in _preferred(rows, failed)), is_less
+    rows = [row for row in rows if not query.passing_only or row.status == "passing"]
+    return tuple(_preferred(rows, failed)), is_less

@@ -84,6 +84,7 @@ class Result:
         self._is_altered = False  # `index` stands for a result that no server has
         self._host: HostView | None = None  # the one from which `_view` was made
         self._view: object = None
+        self._failed: frozenset[str] = frozenset()  # the hosts whose instances in `_view` are last resorts
         self._selections: dict[tuple[bytes, AclAuthorizer], tuple[object, bool]] = {}
 
     @property
@@ -129,17 +130,18 @@ class Result:
         if key not in self._selections:
             if len(self._selections) >= _SELECTIONS_MAX:
                 self._selections.clear()
-            self._selections[key] = lookups.select(query, self._view, rights)
+            self._selections[key] = lookups.select(query, self._view, rights, self._failed)
         value, is_less = self._selections[key]
         return IndexedResult(value, ReadMeta(self.index, known_leader=False, is_less=is_less))
 
     def _update_view(self, host: HostView) -> None:
         is_known = self._host is not None or (not self._is_altered and self._value_index == self.server_index)
-        shown = self._value if self._host is None else self._view
+        shown = (self._value, frozenset[str]()) if self._host is None else (self._view, self._failed)
         self._value = lookups.with_own_instances(self.query, self._value, host)  # for their checks after a restart
         self._view, self._host = lookups.as_seen_by(self.query, self._value, host), host
+        self._failed = lookups.failed_hosts(self.query, self._view, host)
         self._selections.clear()
-        if not is_known or self._view != shown:
+        if not is_known or (self._view, self._failed) != shown:
             self.index, self._is_altered = self.index + 1, True
 
     def record(self, unix_offset_s: float) -> Record | None:

@@ -375,6 +375,49 @@ async def test_a_watch_follows_local_changes_and_failed_hosts_and_its_index_only
     assert len(indexes) < 20
 
 
+@pytest.mark.parametrize("has_acls", [True, False])
+async def test_the_services_of_a_stopped_server_are_found_while_no_other_instance_is_healthy(
+    autojump_clock, world, has_acls
+):
+    client = await world.start(has_acls=has_acls)
+    await world.server.put("/v1/catalog/deregister", {"Node": "external"})
+    await world.server.register("beside")
+    await trio.sleep(1)
+    assert (await client.resolve("db.service"), await client.resolve("consul.service")) == (2, 1)
+    await client.get("/v1/catalog/node/server")
+    await trio.sleep(3)
+    await world.server.stop(is_clean=True)
+    await trio.sleep(60)
+    assert ids(await client.get(DB)) == ["own"], "the stopped host may be dead"
+    await client.put("/v1/agent/check/fail/service:own", token=world.token)
+    for _ in range(2):
+        assert (await client.resolve("db.service"), await client.resolve("consul.service")) == (1, 0)
+        assert ids(await client.get(DB + "?passing")) == ["beside"]
+        assert list((await client.get("/v1/catalog/node/server")).json()["Services"]) == ["beside"]
+        await client.restart()
+
+
+async def test_the_services_of_a_host_that_has_left_during_an_outage_are_not_found(autojump_clock, world):
+    client = await world.start()
+    other = await world.add_client("other")
+    await other.register("remote", "traefik.enable=true")
+    await trio.sleep(1)
+    tagged = DB + "?tag=traefik.enable=true"
+    assert ids(await client.get(tagged)) == ["remote"]
+    await world.lose_server(60)
+    await other.stop()
+    await trio.sleep(60)
+    assert ids(await client.get(tagged)) == ["remote"], "no other instance has the tag"
+    other.settings |= {"leave_on_terminate": True, "retry_join": (client.gossip,)}
+    await other.start()
+    await trio.sleep(10)
+    await other.stop(is_clean=True)
+    for _ in range(2):
+        await trio.sleep(10)
+        assert ids(await client.get(tagged)) == []
+        await client.restart()
+
+
 @pytest.mark.parametrize("query", ["", "?stale", "?cached"])
 async def test_a_host_never_lists_its_former_instance_when_the_server_returns(
     autojump_clock, world, monkeypatch, query

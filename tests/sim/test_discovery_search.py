@@ -50,7 +50,7 @@ class World:
     def __init__(self, rng):
         self.rng, self.now, self.is_up = rng, 0.0, True
         self.log, self.raft_index, self.fsm = [], 9, Fsm(Store())
-        self.own, self.gone, self.seen = {}, set(), {}
+        self.own, self.members, self.seen = {}, {}, {}
         self.restored_bytes = 0  # can exceed the capacity by the host's own instances
         self.capacity_bytes = rng.choice((3, 4, 100)) * ONE_ROW_BYTES
         self.results = Results(lambda result: None, self.capacity_bytes)
@@ -58,7 +58,12 @@ class World:
 
     def refresh_host(self):
         services, checks = zip(*(row for _, row in sorted(self.own.items())), strict=True) if self.own else ((), ())
-        self.host = HostView(own=NodeHealth(OWN, services, checks), gone=frozenset(self.gone))
+        self.host = HostView(
+            own=NodeHealth(OWN, services, checks), failed=self.hosts("failed"), left=self.hosts("left")
+        )
+
+    def hosts(self, status):
+        return frozenset(name for name, current in self.members.items() if current == status)
 
     def write(self, command):
         self.raft_index += self.rng.choice((1, 1, 20))
@@ -83,7 +88,7 @@ class World:
             self.register(node, service, check) if is_added else self.write(Deregister(node.node, key))
 
     def change_member(self):
-        self.gone ^= {self.rng.choice("bc")}
+        self.members[self.rng.choice("bc")] = self.rng.choice(("alive", "alive", "failed", "left"))
         self.refresh_host()
 
     def deliver(self):
@@ -171,14 +176,29 @@ class World:
         self.seen[key] = query, rights, index, outline(value)
 
     def expected(self, query, rights):
-        """Return what a server would respond that had this host's services, and lacked the hosts that are gone."""
+        """Return what a server would respond that had this host's services, and lacked the instances that are gone."""
         fsm = Fsm(Store())
         agent = Check("own", SERF_HEALTH_ID, SERF_HEALTH_NAME, "passing")
-        commands = [command for _, command in self.log] + [Deregister(node) for node in ("own", *self.gone)]
+        commands = [command for _, command in self.log] + [Deregister(node) for node in ("own", *self.hosts("left"))]
         commands += [Register(OWN, service, (agent, check)) for service, check in self.own.values()]
         for index, command in enumerate(commands, 10):
             fsm.apply(index, COMMAND_CODEC.encode(command))
-        return acl_results.filter_result(fsm.store, rights, query, queries.run(fsm.store, query).value)
+
+        def read(query, rights):
+            return acl_results.filter_result(fsm.store, rights, query, queries.run(fsm.store, query).value)
+
+        failed = self.hosts("failed")
+        selection = ListServiceHealth(
+            query.service,
+            getattr(query, "tags", ()),
+            query.node_meta,
+            passing_only=getattr(query, "passing_only", False),
+        )
+        has_other = any(row.node.node not in failed and row.status != "critical" for row in read(selection, rights))
+        for index, row in enumerate(read(ListServiceHealth(query.service), ALLOW_ALL), 10 + len(commands)):
+            if row.node.node in failed and (has_other or row.status == "critical"):
+                fsm.apply(index, COMMAND_CODEC.encode(Deregister(row.node.node, row.service.service_id)))
+        return read(query, rights)
 
     def check_limits(self):
         assert sum(result.size_bytes for result in self.results) == self.results._size_bytes

@@ -25,6 +25,7 @@ from mesh.wire import Codec
 GONE_MAX: Final = 16_384  # the host that failed longest ago makes room
 CATCH_UP_S_MAX: Final = 15.0  # the sync may itself wait for other hosts
 _GONE: Final = b"gone"
+_LEFT: Final = b"left"  # those of them that have not failed
 _NAMES: Final[Codec[tuple[str, ...]]] = Codec(tuple[str, ...])
 
 
@@ -54,6 +55,7 @@ class HostKnowledge:
         self._are_acls_enforced = are_acls_enforced
         self._default_token = default_token
         self._gone: dict[str, bool] = {}  # true while gossip still has the member
+        self._left: set[str] = set()  # those of them that have not failed
         self._view: HostView | None = None
         state.subscribe(self._refresh)
         self.contact.changes.add(self._handle_contact)
@@ -61,13 +63,17 @@ class HostKnowledge:
     def load(self) -> None:
         """Take over the hosts that have failed during an outage, because gossip forgets them at a restart."""
         self._gone = dict.fromkeys(self._stored.get(_GONE, _NAMES, ()), False)
+        self._left = set(self._stored.get(_LEFT, _NAMES, ()))
 
     def handle_event(self, event: GossipEvent) -> None:
         if isinstance(event, MemberJoined | MemberFailed | MemberLeft | MemberReaped):
             name = fold(event.member.name)
             self._gone.pop(name, None)
+            self._left.discard(name)
             if not isinstance(event, MemberJoined) and name != fold(self._node().node):
                 self._gone[name] = not isinstance(event, MemberReaped)
+                if event.member.status != "failed":
+                    self._left.add(name)
             if len(self._gone) > GONE_MAX:
                 del self._gone[next(iter(self._gone))]
             self._save()
@@ -78,10 +84,13 @@ class HostKnowledge:
         self._save()
 
     def _save(self) -> None:
+        self._left = {name for name in self._left if name in self._gone}
         if self.contact.has_leader():
             self._stored.delete(_GONE)
+            self._stored.delete(_LEFT)
         else:
             self._stored.put(_GONE, tuple(self._gone), "setting")
+            self._stored.put(_LEFT, tuple(sorted(self._left)), "setting")
         self._refresh()
 
     def _refresh(self) -> None:
@@ -95,7 +104,8 @@ class HostKnowledge:
             self._view = HostView(
                 own=NodeHealth(self._node(), services, state.checks()),
                 unproven=frozenset(fold(row.check_id) for row in state.checks() if not state.is_proven(row.check_id)),
-                gone=frozenset(self._gone),
+                failed=frozenset(self._gone.keys() - self._left),
+                left=frozenset(self._left),
             )
         return self._view
 
