@@ -194,6 +194,8 @@ class _Side:
     """The current or the proposed settings of one sidecar, compiled. The calls were observed under `current`."""
 
     def __init__(self, service: str, settings: Enforcement, current: Enforcement) -> None:
+        if current.protocol == "auto" and current.http and settings.protocol == "http":
+            settings = replace(settings, protocol="auto")  # these calls were detected as HTTP, so nothing changes
         self._settings, self._current = settings, current
         self._intentions = tuple(rule for rule in settings.rules if not rule.policies)
         self._policy = self._compile(service, settings.rules)

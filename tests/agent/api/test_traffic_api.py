@@ -168,13 +168,14 @@ async def test_every_way_to_end_audit_mode_reports_an_earlier_audited_call(scope
     assert await changes(DRY_RUN, "enforce", []) == await changes(MANIFESTS, "", without_audit) == ["may-cut", "none"]
 
 
-async def with_sidecar(*stored: dict) -> Mesh:
+async def with_sidecar(*stored: dict, pairs=None) -> Mesh:
     """Return a mesh with default allow, a sidecar of the HTTP service `api`, and these manifests."""
-    mesh = Mesh(default_allow=True)
+    mesh = Mesh(default_allow=True, pairs=pairs)
     sidecar = Service("proxy", "proxy", port=21000, kind="connect-proxy", proxy=Proxy("api", local_service_port=80))
     await mesh.backend.apply(Register(Node("c1", "10.0.0.1"), sidecar))
-    for one in read_resources({"": yaml.safe_dump_all([HTTP, *stored]).encode()}).accepted:
-        await mesh.backend.apply(EntriesApply(written=(one.entry,)))
+    for document in (HTTP, *stored):
+        (accepted,) = read_resources({"": yaml.safe_dump(document).encode()}).accepted
+        await mesh.backend.apply(EntriesApply(written=(accepted.entry,)))
     return mesh
 
 
@@ -203,6 +204,40 @@ async def test_a_dry_run_of_manifests_evaluates_the_whole_sidecar(stored, query,
     report = await (await with_sidecar(*stored)).call(MANIFESTS, query, proposed)
     assert [edge["Change"] for edge in report["Edges"]] == [change]
     assert not any("only authorization" in gap for gap in report["NotSeen"])
+
+
+def allowing(**conditions: object) -> dict:
+    return entry({"Name": "*", "Permissions": [{"Action": "allow", "HTTP": conditions}]})
+
+
+@pytest.mark.parametrize(
+    "rules",
+    [
+        (),
+        (entry({"Name": "*", "Action": "allow"}),),
+        (allowing(PathPrefix="/a"),),
+        (allowing(Header=[{"Name": "x", "Present": True}]),),
+        (policy("ALLOW", to=[{"operation": {"paths": ["/a"]}}]),),
+    ],
+)
+@pytest.mark.parametrize(("protocol", "change"), [("http", "none"), ("http2", "may-cut")])
+async def test_declaring_http_cuts_no_call_that_was_detected_as_http(rules, protocol, change):
+    async def pairs(*_):
+        pair = Pair(source="earlier", destination="api", protocol="http", outcome="allowed")
+        return [(pair, Seen(first_day=9, last_day=9, node="c1"))], []
+
+    mesh = await with_sidecar(HTTP | {"Protocol": "auto"}, *rules, pairs=pairs)
+    report = await mesh.call(MANIFESTS, body=HTTP | {"Protocol": protocol})
+    assert {edge["Source"]: edge["Change"] for edge in report["Edges"]} == {"web": change, "earlier": change}
+
+
+async def test_declaring_http_cuts_a_connection_that_was_not_http():
+    async def pairs(*_):
+        pair = Pair(source="earlier", destination="api", protocol="tcp", outcome="allowed")
+        return [(pair, Seen(first_day=9, last_day=9, node="c1"))], []
+
+    report = await (await with_sidecar(HTTP | {"Protocol": "auto"}, pairs=pairs)).call(MANIFESTS, body=HTTP)
+    assert {edge["Source"]: edge["Change"] for edge in report["Edges"]} == {"web": "none", "earlier": "cut"}
 
 
 async def test_a_dry_run_of_intentions_includes_the_stored_policies():
