@@ -15,7 +15,7 @@ from agent.api.common.json_forms import JsonObject, config_entry_json
 from agent.api.common.warnings import WARNING, warning_headers
 from agent.api.service_mesh.resource_writes import LARGE_READS, READ_AT_ONCE_BYTES
 from agent.cluster.state.backend import Backend
-from agent.cluster.state.chain_check import check_chains, check_rules, offload
+from agent.cluster.state.chain_check import check_chains, check_rules, offload, override_notices
 from agent.cluster.state.intention_default import DefaultAllow
 from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import PUBLIC, Need, Permission, Precheck, by_handler, by_servers, peek, readable
@@ -118,6 +118,7 @@ class ConfigApi(StateFamily):
         require_stored_key(entry, current)
         found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
         notices += (f"{one.text}; {one.fix}" for one in found)
+        notices += await override_notices(self._agents_own, entry)
         warnings = partial(warning_headers, f"{entry.kind} {entry.name}", notices)
         if current is not None and same_contents(entry, current):
             if not current.is_replicated:

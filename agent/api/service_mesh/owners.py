@@ -15,7 +15,7 @@ from agent.api.service_mesh.resource_writes import LARGE_READS, packed_within_li
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_apply
 from agent.common.definitions.owned import owned_notes, read_owned
-from agent.common.definitions.resources import TEXT_BYTES_MAX
+from agent.common.definitions.resources import TEXT_BYTES_MAX, name_of
 from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import by_agent
 from agent.common.http.request import READ
@@ -158,7 +158,8 @@ class OwnersApi(StateFamily):
                 return
         else:
             for one in changes:
-                results[one.position] = _result("applied", notes=(*one.notes, *notes.get(one.entry.name, ())))
+                found = notes.get(one.entry.name) or notes.get(name_of(one.entry.kind, one.entry.name), ())
+                results[one.position] = _result("applied", notes=(*one.notes, *found))
             return
         await self._apply_in_halves(request, changes[: len(changes) // 2], results, deadline)
         await self._apply_in_halves(request, changes[len(changes) // 2 :], results, deadline)

@@ -4,6 +4,7 @@ Two concurrent writes can still produce an invalid state together. Sidecars then
 """
 
 from collections.abc import Callable, Hashable, Iterable, Mapping, Sequence, Set
+from contextlib import suppress
 from functools import partial
 from itertools import batched, chain
 
@@ -36,7 +37,7 @@ from mesh.proxyconfig.validation import check_inbound, check_outbound
 from mesh.proxyconfig.virtual import namespaces_in
 from mesh.rules.effective.compiler import ConfigCompiler
 from mesh.rules.effective.config import EffectiveConfig, changes, require_permissive_allowed
-from mesh.rules.effective.conflicts import conflicts, scope_notes
+from mesh.rules.effective.conflicts import conflicts, entry_conflicts, is_overridable, scope_notes
 from mesh.rules.effective.host_conflicts import host_notes
 from mesh.rules.effective.http_settings import HttpSetting, new_conflicts
 from mesh.rules.resources.document import with_create_index
@@ -56,6 +57,7 @@ from mesh.rules.traffic.neutral import SERVICE_TRAFFIC
 from mesh.rules.traffic.ports import PortLevelPolicy
 from mesh.rules.traffic.rule_checks import reject_if
 from mesh.rules.traffic.service_resources import service_label
+from mesh.rules.traffic.sources import entry_source
 from mesh.state.replication.overruled_entries import may_lift_restrictions
 from mesh.state.validation import intentions_of
 
@@ -188,6 +190,17 @@ async def check_chains(backend: Backend, key: Key, entry: ConfigEntry | None, *,
     await _check(backend, key, stored, wanted, rules, datacenter)
 
 
+async def override_notices(backend: Backend, entry: ConfigEntry) -> list[str]:
+    """Return a notice for each part of a config entry that the stored configuration would override."""
+    if not is_overridable(entry):
+        return []
+    wanted = await stored_entries(backend) | {entry.key: entry}
+    namespaces = await read_qualified_namespaces(backend)
+    with suppress(ConfigError):  # `check_chains` reports it
+        return await _turn.run(lambda: [*entry_conflicts(entry, _compiler.compile(wanted, namespaces))])
+    return []
+
+
 async def uncovered_entries(backend: Backend, deleted: Set[Key]) -> dict[Key, ConfigEntry]:
     """Return the primary datacenter's entries that take effect again when these local ones are deleted."""
     overridden = (await backend.read(ListOverriddenEntries(), ReadOptions())).value if deleted else ()
@@ -226,7 +239,10 @@ def _concerns_hosts(resource: Translation) -> bool:
 async def check_apply(
     backend: Backend, written: Iterable[ConfigEntry], deleted: Iterable[Key], *, datacenter: str
 ) -> dict[str, tuple[str, ...]]:
-    """Validate changes that are applied together, as `check_chains` does. Return the notes by resource key."""
+    """Validate changes that are applied together, as `check_chains` does.
+
+    Return the notes by a resource's key, or by a config entry's kind and name.
+    """
     stored, written = await stored_entries(backend), tuple(written)
     gone = {(kind, fold(name)) for kind, name in deleted}
     new = await uncovered_entries(backend, gone) | proposed_entries(written, stored)
@@ -246,7 +262,7 @@ async def check_apply(
         before, after = _compiler.compile(stored, namespaces), _compiler.compile(wanted, namespaces)
         require_permissive_allowed(before, after)
         applied = {entry.name: after.translations[entry.name] for entry in new.values() if entry.kind == RESOURCE}
-        notes = {}
+        notes: dict[str, tuple[str, ...]] = {}
         of_hosts = host_notes(after) if any(map(_concerns_hosts, applied.values())) else {}
         for name, one in applied.items():
             with concerning(fold(name)):
@@ -269,6 +285,8 @@ async def check_apply(
             if key[0] in _SERVED and key in after.entries:
                 with concerning(key[1]):
                     _check_entry_served(key, after, datacenter)
+                    if overridden := tuple(entry_conflicts(after.entries[key], after)):
+                        notes[str(entry_source(after.entries[key]))] = overridden
         for name, one in applied.items():
             with concerning(fold(name)):
                 _check_policies_served(one, datacenter)

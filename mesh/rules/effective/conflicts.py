@@ -2,8 +2,10 @@
 
 from collections.abc import Iterator
 from itertools import takewhile
+from typing import Final
 
 from mesh.errors import ConfigError
+from mesh.model.config.config_entry import ConfigEntry
 from mesh.model.patterns.match import RouteMatch
 from mesh.names import ServiceRef, fold, is_service_wildcard
 from mesh.rules.effective.config import EffectiveConfig
@@ -11,11 +13,14 @@ from mesh.rules.effective.telemetry_conflicts import telemetry_conflicts
 from mesh.rules.resources.gateway_api.http_route import hides
 from mesh.rules.resources.names import DEFAULT_NAMESPACE, ROOT_NAMESPACE
 from mesh.rules.resources.translate import Translation
-from mesh.rules.traffic.effective import ANY_NAMESPACE, may_carry_http
+from mesh.rules.traffic.effective import ANY_NAMESPACE, ServiceConfig, may_carry_http
 from mesh.rules.traffic.external_hosts import display_name, is_external
 from mesh.rules.traffic.host_precedence import defining_namespace
 from mesh.rules.traffic.neutral import SERVICE_TRAFFIC, stored_routes
 from mesh.rules.traffic.service_resources import DestinationSet, ExportTo, RouteSet, service_label
+from mesh.rules.traffic.sources import entry_source
+
+_ROUTE_KINDS: Final = ("service-router", "service-splitter", SERVICE_TRAFFIC)
 
 
 def conflicts(mine: Translation, config: EffectiveConfig, *, once: bool = False) -> Iterator[str]:
@@ -46,9 +51,9 @@ def conflicts(mine: Translation, config: EffectiveConfig, *, once: bool = False)
             )
             yield from _route_kind_conflicts(mine, service, config, once=once)
     for service in (*mine.routes, *mine.parts):
-        for kind in ("service-router", "service-splitter", SERVICE_TRAFFIC):
+        for kind in _ROUTE_KINDS:
             entry = config.entries.get((kind, fold(service_label(service))))
-            if entry and (kind != SERVICE_TRAFFIC or "hosts" in stored_routes(entry)):
+            if entry and _has_routes(entry):
                 yield f"this resource overrides the routes in the {kind} of {service.name}"
     for label in sorted(map(service_label, mine.http)):
         protocol = config.service(label).protocol.value
@@ -57,6 +62,56 @@ def conflicts(mine: Translation, config: EffectiveConfig, *, once: bool = False)
                 f"{mine.source}: {label} has protocol {protocol}, so HTTP routing rules cannot apply; "
                 "set Protocol to http in its service-defaults"
             )
+
+
+def _has_routes(entry: ConfigEntry) -> bool:
+    return entry.kind in _ROUTE_KINDS and (entry.kind != SERVICE_TRAFFIC or "hosts" in stored_routes(entry))
+
+
+def is_overridable(entry: ConfigEntry) -> bool:
+    """Return whether `entry_conflicts` can find anything for a config entry."""
+    return entry.kind == "service-resolver" or _has_routes(entry)
+
+
+def entry_conflicts(entry: ConfigEntry, config: EffectiveConfig) -> Iterator[str]:
+    """Yield a sentence for each part of a config entry that is overridden. `config` must contain the entry.
+
+    Raise ConfigError if the configuration of the entry's service is invalid.
+    """
+    callers: dict[str, list[str]] = {}
+    for namespace in config.caller_namespaces((entry.name,)) if is_overridable(entry) else ():
+        service = config.seen_from(namespace).service(entry.name)
+        texts = (
+            _overridden_resolver(service) if entry.kind == "service-resolver" else _overridden_routes(entry, service)
+        )
+        for text in dict.fromkeys(texts):
+            callers.setdefault(text, []).append(namespace)
+    for text, namespaces in callers.items():
+        yield text if ANY_NAMESPACE in namespaces else f"for callers in {', '.join(namespaces)}, {text}"
+
+
+def _overridden_routes(entry: ConfigEntry, service: ServiceConfig) -> Iterator[str]:
+    sources = service.routes.sources
+    is_used = entry_source(entry) in sources
+    for source in sources:
+        if not is_used:
+            yield f"{source} overrides the routes of this entry"
+        elif source.kind not in _ROUTE_KINDS:
+            yield f"{source} overrides the routes of this entry for the callers and ports that it matches"
+
+
+def _overridden_resolver(service: ServiceConfig) -> Iterator[str]:
+    for name in service.resolver.subsets:
+        if (source := service.subsets[name].source) and source.kind != "service-resolver":
+            yield f"{source} overrides the subset {name} of this entry"
+    balancers = {
+        subset: policy.source
+        for subset, policy in service.policies.items()
+        if service.resolver.load_balancer.policy and policy.value.load_balancing and not policy.value.inherit_algorithm
+    }
+    for subset, source in balancers.items():
+        scope = "" if source == balancers.get("") else f" for the subset {subset}"
+        yield f"{source} overrides the LoadBalancer of this entry{scope}"
 
 
 def _subset_conflicts(mine: Translation, service: ServiceRef, rules: tuple[DestinationSet, ...]) -> Iterator[str]:
