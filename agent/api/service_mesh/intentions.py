@@ -3,7 +3,7 @@
 from collections.abc import Callable, Sequence
 from contextlib import suppress
 from itertools import chain
-from typing import Annotated, TypedDict, cast
+from typing import Annotated, NotRequired, TypedDict, cast
 
 from msgspec.structs import replace
 
@@ -70,6 +70,7 @@ class IntentionCheck(TypedDict):
     """The result of checking a connection against the intentions."""
 
     Allowed: Annotated[bool, "True if the connection is allowed"]
+    AllowsSomeRequests: NotRequired[Annotated[bool, "With `requests`: set if an L7 intention allows some requests"]]
 
 
 def _deny_intention(authorizer: AclAuthorizer, request: ApiRequest) -> None:
@@ -160,8 +161,12 @@ class IntentionsApi(StateFamily):
         "GET /v1/connect/intentions/check",
         "Check whether intentions allow a connection from the source to the destination",
         by_servers("service", "read"),
-        query=(*READ, *_PAIR, "source-type", "other-host"),
-        parameters={"source-type": "`consul`", "other-host": (FLAG, "Ignore shared Compose networks")},
+        query=(*READ, *_PAIR, "source-type", "other-host", "requests"),
+        parameters={
+            "source-type": "`consul`",
+            "other-host": (FLAG, "Ignore shared Compose networks"),
+            "requests": (FLAG, "Also report whether some HTTP requests are allowed, although the connection is not"),
+        },
         answer=IntentionCheck,
     )
     async def _check(self, request: ApiRequest) -> ApiResponse:
@@ -177,7 +182,10 @@ class IntentionsApi(StateFamily):
         if not request.params.flag("other-host"):
             rules = await with_implied(self._backend(request), rules, destination)
         access = await self._access(destination, rules)
-        return result.response({"Allowed": access.decide(source).allowed})
+        checked: IntentionCheck = {"Allowed": access.decide(source).allowed}
+        if request.params.flag("requests") and access.allows_some_requests(source):
+            checked["AllowsSomeRequests"] = True
+        return result.response(checked)
 
     async def _access(self, service: str, rules: Sequence[Intention]) -> ServiceAccess:
         """Return the callers of a service with these intentions. Those of other destinations can apply to pods."""

@@ -1,5 +1,6 @@
 """`mesh intention create|delete|check|list|get|match`."""
 
+import shlex
 import time
 from contextlib import suppress
 from typing import Any, cast
@@ -206,12 +207,17 @@ def check(*, source: str, destination: str, output_format: str = "pretty", **_: 
     """
     params = {"source": source, "destination": destination}
     api = connect(failure_status=_CHECK_FAILED_STATUS)
-    response = api.get(f"{_PATH}/check", params)
+    response = api.get(f"{_PATH}/check", params | {"requests": ""})
     is_allowed = isinstance(response, dict) and response.get("Allowed") is True
     if output_format == "json":
         print_json(response)
     else:
         click.echo("Allowed" if is_allowed else "Denied")
+    if isinstance(response, dict) and response.get("AllowsSomeRequests"):
+        command = shlex.join(("mesh", "explain", "-from", source, "-to", destination, "-path", "PATH"))
+        rules = shlex.join(("mesh", "intention", "match", "-format=json", destination))
+        text = f"some HTTP requests are allowed by an L7 intention. `{rules}` shows its permissions"
+        click.echo(printable(f"Note: {text}, and `{command}` checks one request"), err=True)
     if not is_allowed:
         with suppress(CallFailed):  # the note is optional
             (column,) = api.attempt(

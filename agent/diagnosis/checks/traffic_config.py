@@ -33,6 +33,7 @@ from mesh.model.catalog import EDGE_KINDS, Upstream
 from mesh.model.check import ServiceHealth
 from mesh.model.config.config_entry import RESOURCE, ConfigEntry
 from mesh.model.intentions.intention import WILDCARD, Intention, destination_namespace, wildcard_for
+from mesh.model.intentions.permission import matches_every_request
 from mesh.model.kubernetes_services import declared_namespace
 from mesh.model.patterns.match import RouteMatch
 from mesh.model.query import ListIntentions, ReadOptions
@@ -254,7 +255,7 @@ def _shadowed_intentions(intentions: Iterable[Intention]) -> Iterator[Finding]:
                 )
     for rule in rules:
         for number, permission in enumerate(rule.own_permissions[:-1]):
-            if permission.get("HTTP") in ({"PathPrefix": "/"}, {}, None):
+            if matches_every_request(permission):
                 yield Finding.of(
                     kinds.HIDDEN_INTENTION,
                     f"permission {number + 1} matches every request, so the permissions after it are never used",

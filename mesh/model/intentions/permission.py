@@ -87,6 +87,11 @@ def is_visible_header(name: str) -> bool:
     return name not in _UNSEEN_HEADERS and (not name.startswith(":") or name in _PSEUDO_HEADERS)
 
 
+def matches_every_request(stored: Mapping[str, object]) -> bool:
+    """Return whether an L7 permission in its JSON form has no HTTP condition that a request can miss."""
+    return stored.get("HTTP") in ({"PathPrefix": "/"}, {}, None)
+
+
 def permissions_of(stored: Mapping[str, object], where: str) -> tuple[Permission, ...]:
     """Parse an intention's L7 permission from its JSON form.
 

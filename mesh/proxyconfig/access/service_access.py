@@ -14,6 +14,7 @@ from mesh.model.addresses.ports import application_ports
 from mesh.model.addresses.workload_ports import is_identity_only, workload_ports
 from mesh.model.catalog import Proxy, Service, ServicePort
 from mesh.model.intentions.intention import WILDCARD, Intention, namespace_destination, split_source, wildcard_for
+from mesh.model.intentions.permission import matches_every_request
 from mesh.model.kubernetes_services import is_unmeshed
 from mesh.model.security.users import is_user_name
 from mesh.model.security.workload_identity import NAMESPACE_KEY
@@ -66,6 +67,20 @@ class ServiceAccess:
         decisions = [self._by_one_service(source, self._service, namespace) for namespace in namespaces]
         decisions += (self._at_port(source, *key[:2], rules) for key, rules in self._ports.items())
         return min(decisions, key=lambda decision: decision.allowed)
+
+    def allows_some_requests(self, source: str) -> bool:
+        """Return whether an L7 intention decides for the source, and lets some of its HTTP requests pass."""
+        intention = self.decide(source).intention
+        if intention is None or not intention.permissions:
+            return False
+        if not intention.own_permissions:  # it only requires a JWT
+            return intention.action == "allow"
+        for permission in intention.own_permissions:
+            if permission.get("Action") == "allow":
+                return True
+            if matches_every_request(permission):
+                return False
+        return self._default_allow and not is_user_name(source)
 
     def _by_one_service(self, source: str, service: str, namespace: str) -> Decision:
         names = fold(service), WILDCARD, namespace_destination(namespace)
