@@ -53,7 +53,11 @@ class _Progress:
 @click.option("-snapshot", type=click.Path(path_type=Path), help="Read this file from `consul snapshot save`.")
 @consul_flags
 @click.option("-dry-run", is_flag=True, help="Report what would be imported, changed and left out. Write nothing.")
-@click.option("-overwrite", is_flag=True, help="Replace objects that exist in Mesh with other contents.")
+@click.option(
+    "-overwrite",
+    is_flag=True,
+    help="Replace objects that differ in Mesh, and delete imported ACL objects and config entries that Consul lacks.",
+)
 @click.option("-skip", type=click.Choice(list(_SECTIONS)), multiple=True, help="Leave out a section. Repeatable.")
 @click.option("-default-namespace-only", is_flag=True, help="Leave out Consul Enterprise's namespaces and partitions.")
 @click.option(
@@ -82,7 +86,10 @@ def consul(
     """Import KV, config entries, intentions, ACLs, prepared queries and external nodes from Consul.
 
     The source is a snapshot (-snapshot) or a running Consul (-consul-http-addr), and is never changed. IDs and secrets
-    stay the same. The import can be repeated, deletes nothing, and ends by comparing both sides.
+    stay the same. The import can be repeated, and ends by comparing both sides.
+
+    A repeated import from a running Consul deletes the imported tokens that Consul has deleted since. With -overwrite,
+    it deletes all imported ACL objects and config entries that the source no longer has, even if that is a snapshot.
 
     The exit status is 2 if an object has a conflict or is rejected, and 1 if the import could not run to its end.
     """
