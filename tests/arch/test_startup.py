@@ -104,7 +104,7 @@ SHORT_COMMANDS = [
     ("version", 125, ""),
     ("explain -from=web -to=web", 210, ""),
     ("intention create web pay.example.com", 175, ""),
-    ("intention check wbe web", 175, "Note: service wbe is not registered yet (did you mean web?)\n"),
+    ("intention check wbe web", 175, "Warning: service wbe is not registered yet (did you mean web?)\n"),
 ]
 
 

@@ -165,7 +165,7 @@ def test_the_catalog_knows_its_node_and_datacenter(mesh: Run) -> None:
 
 def test_names_that_match_no_service_get_a_note(mesh: Run, tmp_path: Path) -> None:
     mesh("services", "register", "-name=checkout", "-port=80")
-    note = "Note: service chekout is not registered yet (did you mean checkout?)\n"
+    note = "Warning: service chekout is not registered yet (did you mean checkout?)\n"
     assert mesh("intention", "create", "checkout", "chekout").stderr == note
     mesh("intention", "delete", "checkout", "chekout")
     caller = tmp_path / "caller.hcl"

@@ -260,7 +260,7 @@ def test_only_a_mistyped_operation_gets_a_note(mesh, operation, note):
     document = policy("api", "/")
     document["spec"]["rules"] = [{"to": [{"operation": operation}]}]
     printed = mesh("apply", "-dry-run", "-f", "-", stdin=json.dumps(document)).stderr
-    assert note in printed if note else "Note:" not in printed
+    assert note in printed if note else "Note:" not in printed and "Warning:" not in printed
 
 
 def test_no_command_shows_a_denial_for_a_service_without_a_sidecar(mesh):

@@ -412,7 +412,8 @@ Sources: [{Name: "*", Action: deny}, {Name: web, Action: allow}]
 
 @run_on(WORKERS)
 def test_rules_for_an_external_host_note_only_their_bypass_and_then_show_no_diff(mesh):
-    notes = [line for line in mesh.mesh("apply", "-f", "-", stdin=EXTERNAL).splitlines() if "Note" in line]
+    lines = mesh.mesh("apply", "-f", "-", stdin=EXTERNAL).splitlines()
+    notes = [line for line in lines if "Note" in line or "Warning" in line]
     assert ["which bypass the sidecar" in note for note in notes] == [True]
     assert mesh.mesh("diff", "-f", "-", stdin=EXTERNAL) == ""
     mesh.mesh("delete", "-f", "-", stdin=EXTERNAL)

@@ -66,7 +66,7 @@ def _text(api: Api, rules: str) -> Json:
     try:
         text = read_text_argument(api, rules)
         for oddity in rule_warnings(policy_rules(text)):
-            click.echo(f"Note: {oddity}", err=True)
+            click.echo(f"Warning: {oddity}", err=True)
     except (Refused, ValueError) as error:
         api.fail(str(error))
     return text

@@ -379,7 +379,7 @@ def print_warnings(response: Response, printed: Sequence[str] = ()) -> None:
     """Print the notices in the `Warning` headers of a response to stderr, except those in a `printed` message."""
     for notice in notices_in(response.headers.get("Warning", "")):
         if not any(notice in one for one in printed):
-            click.echo(f"Note: {notice}", err=True)
+            click.echo(f"Warning: {notice}", err=True)
 
 
 def notices_in(warnings: str) -> list[str]:

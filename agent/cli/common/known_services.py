@@ -1,4 +1,4 @@
-"""Notes about service names that are not registered, and so may be misspelled."""
+"""Warnings about service names that are not registered, and so may be misspelled."""
 
 from collections.abc import Iterable, Iterator
 from typing import Any, cast
@@ -17,7 +17,7 @@ _NOTES_MAX = 20
 def warn_unknown(
     api: Api, names: Iterable[str | ServiceRef], *, has_namespaces: bool = False, after: Iterable[Response] = ()
 ) -> None:
-    """Print a note for each name, other than `*`, that is not a registered or declared service or a ServiceEntry host.
+    """Warn of each name, other than `*`, that is not a registered or declared service or a ServiceEntry host.
 
     A ServiceRef may also be registered under its qualified name, and with `has_namespaces` so may `NAME.NAMESPACE`.
     Print nothing if the catalog is unavailable or filtered by ACLs, because the command itself has succeeded.
@@ -26,7 +26,7 @@ def warn_unknown(
     sent = {note for response in after for note in notices_in(response.headers.get("Warning", ""))}
     for note in unknown_services(api, names, has_namespaces=has_namespaces):
         if note not in sent:
-            click.echo(f"Note: {note}", err=True)
+            click.echo(f"Warning: {note}", err=True)
 
 
 def unknown_services(api: Api, names: Iterable[str | ServiceRef], *, has_namespaces: bool = False) -> Iterator[str]:

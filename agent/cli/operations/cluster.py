@@ -116,7 +116,7 @@ def reload(pid: int | None = None, **_: object) -> None:
 
         try:
             if notice := request_reload(pid):
-                click.echo(for_output(f"Note: {notice}", logging.WARNING, 2), err=True)
+                click.echo(for_output(f"Warning: {notice}", logging.WARNING, 2), err=True)
         except MeshError as error:
             raise CallFailed(str(error)) from error
     click.echo(for_output("Configuration reload triggered", logging.INFO))

@@ -119,7 +119,7 @@ def _parse(document: Document) -> tuple[ConfigEntry, list[str]]:
     with collect_warnings(lenient=False) as notices:
         (entry,) = configured_entries([RawDefinition(source=Origin(document, ()), body=document.tree)])
     for text in notices:
-        click.echo(f"Note: {text}", err=True)
+        click.echo(f"Warning: {text}", err=True)
     return entry, notices
 
 

@@ -769,14 +769,14 @@ def _name(row: Mapping[str, Json]) -> str:
 
 
 def _state(row: Mapping[str, Json]) -> str:
-    return failed_reasons(row) or ("see the notes" if row.get("Notes") else "in effect")
+    return failed_reasons(row) or ("see the warnings" if row.get("Notes") else "in effect")
 
 
 def _print_notes(rows: Iterable[Mapping[str, Json]]) -> None:
     for row in rows:
         notes = row.get("Notes")
         for note in notes if isinstance(notes, list) else ():
-            click.echo(printable(f"Note: {_name(row)}: {note}"), err=True)
+            click.echo(printable(f"Warning: {_name(row)}: {note}"), err=True)
 
 
 def _resources(api: Api, kind: str, namespace: str) -> list[dict[str, Json]]:

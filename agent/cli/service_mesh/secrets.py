@@ -67,4 +67,4 @@ def tls(*, name: str, chain: Path, key: Path, ca: Path | None, of_namespace: str
     (row,) = api.call("PUT", "/v1/resources", body=body).json()["Resources"]
     click.echo(f"{reading.accepted[0].name} {row['Change']}")
     for note in row["Notes"]:
-        click.echo(f"Note: {note}", err=True)
+        click.echo(f"Warning: {note}", err=True)

@@ -420,9 +420,9 @@ def _offer_calls(changes: Changes, api: Api, name: str, calls: dict[str, int], *
 
 
 def _is_absent(api: Api, callee: str, *, asks: bool) -> bool:
-    """Return whether a callee does not exist, after a note. At a terminal, raise Refused unless the user confirms."""
+    """Return whether a callee is absent, after a warning. At a terminal, raise Refused unless the user confirms."""
     if note := callees.absence(api, callee):
-        click.echo(f"Note: {note}", err=True)
+        click.echo(f"Warning: {note}", err=True)
         if asks and sys.stdin.isatty() and not click.confirm(f"Call {callee} anyway?", err=True):
             raise Refused("correct -calls; `mesh service list` shows the services")
     return bool(note)
