@@ -18,6 +18,11 @@ def signing_with(root: CaRoot, settings: CaSettings) -> CaRoot:
     return replace(root, leaf_s_max=leaf_s_max, outage_s=settings.outage_s, longer_until_s=0.0)
 
 
+def with_tolerance(root: CaRoot, settings: CaSettings) -> CaRoot:
+    """Give the active root the settings' outage tolerance. One from an earlier release lacks the default."""
+    return signing_with(root, settings) if root.active and root.outage_s != settings.outage_s else root
+
+
 def with_reduced_bound(root: CaRoot, settings: CaSettings, now_s: float) -> CaRoot:
     """Reduce the active root's `leaf_s_max` to that of the settings, once all longer leaves have expired."""
     if not root.active or root.leaf_s_max <= settings.longest_s or now_s < root.longer_until_s:

@@ -5,6 +5,7 @@ from collections.abc import Mapping
 from typing import Literal, cast
 
 import msgspec
+from msgspec.structs import replace
 
 from mesh.errors import Refused
 from mesh.model.duration import format_duration, parse_duration_ns, without_days
@@ -16,10 +17,12 @@ INTERMEDIATE_LIFETIME_S = 365 * 24 * 3600.0  # Consul's IntermediateCertTTL
 # CSRMaxPerSecond keeps a root rotation from overloading the leader, which signs a CSR in under a millisecond. With
 # Consul's default of 50, a host with 2,000 sidecars would wait 40 s for its first certificates.
 CSR_PER_SECOND_MAX = 200.0
+OUTAGE_TOLERANCE_S = 14 * 24 * 3600.0  # unless the operator has set it, or has chosen another LeafCertTTL
 
 _LEAF_S_MIN = 3600.0
 _LEAF_S_MAX = 365 * 24 * 3600.0
 _INTERMEDIATE_S_MIN = 3 * 3600.0
+_ROOT_LEAF_LIVES_MIN = 3
 _KEY_BITS: dict[str, tuple[int, ...]] = {"ec": (224, 256, 384, 521), "rsa": (2048, 4096)}
 
 NAMES = (
@@ -55,11 +58,17 @@ class CaSettings(msgspec.Struct, frozen=True, kw_only=True):
     private_key_pem: str = ""
     root_cert_pem: str = ""
     outage_s: float = 0.0
+    is_outage_default: bool = False
 
     @property
     def longest_s(self) -> float:
         """The lifetime of a leaf that is extended for outages."""
         return self.leaf_s + self.outage_s
+
+    @property
+    def required_s(self) -> float:
+        """The time for which a CA certificate must stay valid. Its expiry may shorten the default tolerance."""
+        return self.leaf_s if self.is_outage_default else self.longest_s
 
     def __repr__(self) -> str:
         """Return a summary that omits the private key."""
@@ -102,7 +111,9 @@ def read_settings(settings: Mapping[str, CaSetting]) -> CaSettings:
         outage_s=_seconds(settings, OUTAGE_TOLERANCE, 0.0),
     )
     _check(read)
-    return read
+    extended = replace(read, outage_s=OUTAGE_TOLERANCE_S, is_outage_default=True)
+    has_own_lifetime = OUTAGE_TOLERANCE in settings or read.leaf_s != LEAF_LIFETIME_S
+    return read if has_own_lifetime or read.root_s < _ROOT_LEAF_LIVES_MIN * extended.longest_s else extended
 
 
 def _check(settings: CaSettings) -> None:
@@ -125,8 +136,8 @@ def _check(settings: CaSettings) -> None:
         raise Refused(f"Intermediate Cert TTL must be greater or equal than 3 * LeafCertTTL (>={least}).")
     if not (settings.outage_s == 0 or _LEAF_S_MIN <= settings.outage_s <= _LEAF_S_MAX):
         raise Refused(f'{OUTAGE_TOLERANCE} must be 0, or a duration from "1h" to "8760h" (365 days)')
-    if root_s < 3 * settings.longest_s:
-        least = format_duration(3 * settings.longest_s)
+    if root_s < _ROOT_LEAF_LIVES_MIN * settings.longest_s:
+        least = format_duration(_ROOT_LEAF_LIVES_MIN * settings.longest_s)
         raise Refused(f"with this {OUTAGE_TOLERANCE}, RootCertTTL must be at least {least}")
     if settings.key_type not in _KEY_BITS:
         raise Refused("private key type must be either 'ec' or 'rsa'")

@@ -3,6 +3,7 @@
 import json
 import signal
 from contextlib import nullcontext
+from datetime import datetime, timedelta
 from functools import partial
 from itertools import batched
 from urllib.parse import quote
@@ -20,9 +21,9 @@ from agent.common.config.acl import Acl, AclTokens
 from agent.common.config.values import Ports
 from agent.system.cluster_time import ClusterTime
 from agent.system.journal import Journal
+from mesh.ca.settings import OUTAGE_TOLERANCE_S
 from mesh.diagnosis.checks.lookup_cache import check_lookup_cache
 from mesh.dns.settings import DnsSettings
-from mesh.model.security.ca import LEAF_LIFETIME_S
 from mesh.wire import encode
 from tests.support.host.loopback import free_ports
 from tests.support.state.state_backend import WallClock
@@ -230,6 +231,13 @@ async def test_a_lookup_that_nothing_can_answer_fails_immediately_unless_it_bloc
     assert ids(await client.get("/v1/health/service/never")) == []
 
 
+async def test_a_plain_cluster_issues_certificates_that_outlast_an_outage_of_14_days(autojump_clock, world):
+    client = await world.start(has_acls=False)
+    for agent in (client, world.server):
+        leaf = (await agent.get("/v1/agent/connect/ca/leaf/db")).json()
+        assert datetime.fromisoformat(leaf["ValidBefore"]) - datetime.fromisoformat(leaf["ValidAfter"]) > timedelta(17)
+
+
 async def test_reads_that_need_a_server_still_fail(autojump_clock, world):
     client = await world.start(has_acls=False)
     await client.put("/v1/kv/key")
@@ -243,7 +251,7 @@ async def test_reads_that_need_a_server_still_fail(autojump_clock, world):
         assert (await client.get(DB, **{"Cache-Control": control})).status_code == status
     assert (await client.get("/v1/status/leader", **{"Cache-Control": "must-revalidate"})).status_code == 500
     await client.stop()
-    world.clock.jump_s = LEAF_LIFETIME_S
+    world.clock.jump_s = OUTAGE_TOLERANCE_S
     await client.start()
     await trio.sleep(4)
     assert "outage tolerance" in (await client.get(DB)).text

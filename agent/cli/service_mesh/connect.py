@@ -68,10 +68,13 @@ def set_config(*, config_file: str, force_without_cross_signing: bool, **_: obje
         api.fail(f"{config_file} must hold a JSON object with Provider and Config, as get-config prints it")
     if force_without_cross_signing:
         wanted["ForceWithoutCrossSigning"] = True
+    had_tolerance = has_outage_tolerance(api)
     api.put(CONFIGURATION, body=wanted)
     click.echo("Configuration updated!")
     if has_outage_tolerance(api):
         warn_of_outage_limits(api)
+    elif had_tolerance:
+        click.echo("Warning: the outage tolerance is now off; `mesh connect ca outage-tolerance` sets it", err=True)
 
 
 @connect.command()

@@ -22,7 +22,8 @@ CONFIGURATION: Final = "/v1/connect/ca/configuration"
 def outage_tolerance(*, duration: str | None, output_format: str, **_: object) -> None:
     """Show or set how long calls between hosts keep working without a server, such as 14d or 36h. 0 turns it off.
 
-    The certificates of hosts' services last that much longer, and so does a stolen key that nobody revokes.
+    The certificates of hosts' services last that much longer, and so does a stolen key that nobody revokes. The
+    default is 14 days, unless you have changed LeafCertTTL.
     """
     wanted = None if duration is None else _in_hours(duration)
     api = connect()
@@ -50,8 +51,8 @@ def outage_tolerance(*, duration: str | None, output_format: str, **_: object) -
 
 def has_outage_tolerance(api: Api) -> bool:
     """Return whether the CA is known to extend certificates."""
-    settings = cast(dict[str, Any], api.aside(CONFIGURATION) or {}).get("Config", {})
-    return OUTAGE_TOLERANCE in settings and read_settings(settings).outage_s > 0
+    roots = cast(dict[str, Any], api.aside("/v1/connect/ca/roots") or {}).get("Roots") or ()
+    return any(root["Active"] and root.get("OutageToleranceSeconds") for root in roots)
 
 
 def _read(api: Api) -> dict[str, Any]:

@@ -15,7 +15,6 @@ Settings = dict[str, Any]
 
 AGENT_FILE: Final = CONFIG_DIR / "agent.json"
 FIRST_START_FILE: Final = CONFIG_DIR / "first-start.json"  # settings for one start only, with a secret
-NEW_CA: Final = {"ca_config": {"outage_tolerance": "336h"}}  # 14 days
 # For the first start, so that no backup is older than the recovery key.
 NO_BACKUPS: Final = {"snapshot_agent": {"local_storage": {"path": ""}}}
 _GATEWAY_API: Final = "gateway.networking.k8s.io/v1"
@@ -53,7 +52,6 @@ def bootstrap_settings(management_token: str) -> Settings:
         "bootstrap": True,
         "bootstrap_secure": True,
         "acl": {"tokens": {"initial_management": management_token}},
-        "connect": {**NEW_CA},
         **NO_BACKUPS,
     }
 

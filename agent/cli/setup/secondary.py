@@ -68,7 +68,7 @@ def create_secondary(changes: Changes, text: str, *, node: str, address: str, da
     primary, gossip_key = _Primary(text, datacenter, ""), b64encode(secrets.token_bytes(32)).decode()
     settings = contents.agent_settings(node, address, datacenter, is_server=True)
     settings |= contents.new_cluster_settings(gossip_key) | {"primary_datacenter": primary.name}
-    first = {"bootstrap": True, "bootstrap_secure": True, "connect": contents.NEW_CA, **contents.NO_BACKUPS}
+    first = {"bootstrap": True, "bootstrap_secure": True, **contents.NO_BACKUPS}
     host_checks.require_compatible(settings | first, node, datacenter)
 
     local_agent.write_settings(changes, contents.FIRST_START_FILE, first)

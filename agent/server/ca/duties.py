@@ -19,7 +19,7 @@ from mesh.ca import authority
 from mesh.ca.authority import SigningKey
 from mesh.ca.intermediate import REQUEST_LIFETIME_S, has_chain, read_subject_name, root_under, signing_request
 from mesh.ca.key_pairs import timestamp
-from mesh.ca.lifetimes import signing_with, with_reduced_bound
+from mesh.ca.lifetimes import signing_with, with_reduced_bound, with_tolerance
 from mesh.ca.rotation import (
     TRUSTED_LEAF_LIVES,
     adopt_root,
@@ -35,6 +35,7 @@ from mesh.ca.rotation import (
 from mesh.ca.settings import CaSettings, read_settings, without_key
 from mesh.errors import LimitExceeded, MeshError, NoLeader, PermissionDenied, Refused
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult, Rejected
+from mesh.model.formats import Level
 from mesh.model.security.acl import AclToken
 from mesh.model.security.ca import BACKDATE_S, OUTAGE_TOLERANCE, OWN_KEY, CaConfig, CaRoot, IssuedLeaf
 from mesh.proxy.workers.sync_status import NodeProxies, proxies_lacking_root, proxies_trusting_other_roots
@@ -175,7 +176,7 @@ class CertificateAuthority:
         """Raise Refused if the outage tolerance is raised beyond the root's expiry, which ends every leaf."""
         if (
             settings.outage_s > active.outage_s
-            and active.not_after_s < self._runtime.unix_time_s() + settings.longest_s
+            and active.not_after_s < self._runtime.unix_time_s() + settings.required_s
         ):
             raise Refused(
                 f"the service CA's certificate expires at {timestamp(active.not_after_s)}, too soon for this "
@@ -240,7 +241,7 @@ class CertificateAuthority:
                 if has_chain(active, chain_pem):
                     return {}
                 raise Refused("no signing request is pending; create one with `mesh connect ca csr`")
-            leaf_s = self._settings().longest_s
+            leaf_s = self._settings().required_s
             root = root_under(chain_pem, requested, serial_number=self._root_serial(), leaf_s=leaf_s, now_s=now_s)
             if root is not requested:
                 await self._write(with_pending_root(table.rows, root, now_s=now_s), None, table.changed_at)
@@ -312,6 +313,8 @@ class CertificateAuthority:
         rows, now_s = self._state.roots.rows, self._runtime.unix_time_s()
         kept = without_expired(without_expired_roots(rows, now_s=now_s), now_s)
         kept = tuple(with_reduced_bound(root, self._settings(), now_s) for root in kept)
+        if self._state.formats >= Level.ONE_SET_OF_DEFAULTS:  # a leader of PREVIOUS has no default tolerance
+            kept = tuple(with_tolerance(root, self._settings()) for root in kept)
         if with_unmarked_expiry(self._state, kept, now_s) != rows:
             await self._write(kept, None, self._state.roots.changed_at)
         if len(kept) < len(rows):
@@ -361,7 +364,7 @@ class CertificateAuthority:
         now_s = self._runtime.unix_time_s()
         if settings.root_cert_pem:
             root = adopt_root(
-                settings.root_cert_pem, key, cluster_id=cluster_id, leaf_s=settings.longest_s, now_s=now_s
+                settings.root_cert_pem, key, cluster_id=cluster_id, leaf_s=settings.required_s, now_s=now_s
             )
         else:
             root = authority.create_root(

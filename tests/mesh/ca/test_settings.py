@@ -18,6 +18,8 @@ def test_settings_are_read_in_any_spelling_and_have_defaults():
         key_type="ec",
         key_bits=256,
         csr_per_second=200,
+        outage_s=14 * 86400,
+        is_outage_default=True,
     )
     given = {
         "leaf_cert_ttl": "24h",

@@ -24,6 +24,8 @@ from mesh.state.store import Store
 from tests.support.credentials.certificates import CA, CLUSTER_ID, KEY, NOW_S, TRUST_DOMAIN, key_pem, pem
 from tests.support.credentials.company_ca import DAY_S, CompanyCa
 
+WITHOUT_TOLERANCE = CaConfig(settings={"OutageTolerance": "0h"})
+
 
 class WallClock(Runtime):
     """A wall clock that goes with Trio's."""
@@ -196,9 +198,10 @@ async def test_another_key_type_rotates_the_root_and_old_and_new_leaves_are_trus
 async def test_changing_the_leaf_ttl_keeps_the_root(autojump_clock):
     server = Server()
     await server.authority.ensure_root()
-    index, root = server.fsm.store.roots.index, server.roots().roots[0]
     shown = server.config()
     assert shown.settings == {"LeafCertTTL": "72h", "IntermediateCertTTL": "8760h", "RootCertTTL": "87600h"}
+    await server.authority.configure(replace(shown, settings=shown.settings | WITHOUT_TOLERANCE.settings))
+    index, root, shown = server.fsm.store.roots.index, server.roots().roots[0], server.config()
     await server.authority.configure(replace(shown, settings=shown.settings | {"LeafCertTTL": "2h"}))
     issued = await server.authority.sign(web_csr(server))
     assert issued.valid_before_s - issued.valid_after_s == 2 * 3600 + BACKDATE_S
@@ -410,14 +413,14 @@ async def test_the_ca_leaves_the_company_root_only_on_request():
 
 
 async def test_the_leader_warns_before_the_intermediate_expires_and_does_not_replace_it(autojump_clock, caplog):
-    server = await under_company(days=33)
+    server = await under_company(days=14 + 33)
     active = server.roots().active_root_id
     with trio.move_on_after(2 * DAY_S):
         await server.authority.tend()
     assert "expires" not in caplog.text
     with trio.move_on_after(30 * DAY_S):
         await server.authority.tend()
-    assert "intermediate certificate expires in 30 days" in caplog.text
+    assert "intermediate certificate expires in 44 days" in caplog.text
     assert [(root.root_id, len(root.issuer_chain_pem)) for root in server.roots().roots] == [(active, 1)]
 
 
@@ -455,7 +458,7 @@ async def test_no_root_is_retired_while_a_compromised_node_has_certificates_from
 async def test_an_incomplete_revocation_is_reported_until_its_certificates_expire_or_their_root_is_retired(
     autojump_clock, has_unmarked_leaves, count, gap
 ):
-    server = Server()
+    server = Server(first_config=WITHOUT_TOLERANCE)
     store = server.fsm.store
 
     def gaps(after_s=0.0):
@@ -507,12 +510,58 @@ async def test_an_extended_leaf_is_renewed_as_often_and_always_outlasts_the_outa
 
 async def test_each_change_of_the_tolerance_outdates_leaves_and_omitting_it_changes_nothing(autojump_clock):
     server = await current_server()
-    for duration in ("336h", "720h", "24h", "0h"):
+    for duration in ("48h", "336h", "720h", "24h", "0h"):
         leaf = await server.authority.sign(web_csr(server))
         await server.authority.configure(CaConfig())
         assert not is_outdated(leaf, server.roots())
         await tolerate(server, duration)
         assert is_outdated(leaf, server.roots())
+
+
+async def extension_days(server):
+    return (await server.authority.sign(web_csr(server), extends=True)).extension_s / DAY_S
+
+
+@pytest.mark.parametrize(
+    ("settings", "days"),
+    [
+        (CaConfig().settings, 14),
+        ({"OutageTolerance": "0h"}, 0),
+        ({"OutageTolerance": "48h"}, 2),
+        ({"LeafCertTTL": "24h"}, 0),
+        ({"RootCertTTL": "720h", "IntermediateCertTTL": "720h"}, 0),
+    ],
+)
+async def test_new_and_upgraded_clusters_tolerate_14_days_unless_the_operator_has_set_a_lifetime(
+    autojump_clock, settings, days
+):
+    assert await extension_days(await current_server(**settings)) == days
+
+    upgraded = Server(first_config=CaConfig(settings=settings))
+    await upgraded.authority.ensure_root()
+    table = upgraded.fsm.store.roots
+    if "OutageTolerance" not in settings:
+        earlier = replace(table.rows[0], outage_s=0.0, leaf_s_max=table.rows[0].leaf_s_max - table.rows[0].outage_s)
+        await upgraded.apply(CaRootsSet(table.cluster_id, (earlier,), cas_index=table.changed_at))
+        await tend_for(upgraded, 1)
+        assert await extension_days(upgraded) == 0, "a leader of the previous release would not know the default"
+    await upgraded.apply(FormatsBegin(LEVEL))
+    await tend_for(upgraded, 1)
+    assert await extension_days(upgraded) == days
+    assert upgraded.roots().roots[0].leaf_s_max > days * DAY_S
+    assert upgraded.config().settings == settings
+
+
+async def test_a_later_leaf_lifetime_replaces_the_default_tolerance(autojump_clock):
+    server = await current_server()
+    await server.authority.configure(CaConfig(settings={"LeafCertTTL": "1h"}))
+    assert await extension_days(server) == 0
+
+
+async def test_the_default_tolerance_rejects_no_root_that_expires_sooner(autojump_clock):
+    certificate = CA.change(not_after_s=NOW_S + 7 * DAY_S).build()
+    server = await current_server(RootCert=pem(certificate), PrivateKey=key_pem(KEY))
+    assert 3 < await extension_days(server) <= 4
 
 
 @pytest.mark.parametrize("duration", ["-1h", "8761h", 14, float("nan"), "soon"])
@@ -561,7 +610,7 @@ async def test_the_tolerance_cannot_be_raised_beyond_the_expiry_of_the_root(auto
 
 
 async def test_a_host_needs_entries_for_its_names_only_until_the_leaves_with_legacy_marks_expire(autojump_clock):
-    server = Server()
+    server = Server(first_config=WITHOUT_TOLERANCE)
     await server.authority.ensure_root()
     await store_as_unmarked(server)
     await tolerate(server, "720h")

@@ -23,7 +23,7 @@ async def test_a_host_renews_its_leaves_when_the_tolerance_is_raised_or_reduced(
             backend=server.backend, runtime=Runtime(), datacenter="dc1", data_dir=None, root_change_spread_s=0.0
         )
         await nursery.start(manager.run)
-        assert not (await manager.leaf("web")).issued.extension_s
+        assert (await manager.leaf("web")).issued.extension_s == 336 * 3600
         for hours in (720, 336, 0):
             await server.backend.ask(ConfigureCaCall(CaConfig(settings={"OutageTolerance": f"{hours}h"})))
             await until(lambda hours=hours: manager.current("web").issued.extension_s == hours * 3600)
