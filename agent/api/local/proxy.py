@@ -182,7 +182,8 @@ class AgentProxyApi(Endpoints):
         count_max = request.params.unsigned("max") or 0
         key = self._runtime.new_uuid()
         if wanted.service and not await self._views.serves(wanted.service):
-            return _not_served(wanted.service)  # otherwise a misspelled name would wait forever
+            # Otherwise a misspelled name would wait forever.
+            return _not_served(wanted.service, ". To tap the sidecars of all agents, use `mesh tap -everywhere`")
         await self._views.tap(key, wanted)  # start now, so that errors come before the response headers
 
         async def take() -> PollResult:
@@ -213,5 +214,5 @@ def _problem_json(problem: Problem) -> ProblemShape:
     }
 
 
-def _not_served(service: str) -> ApiResponse:
-    return text_response(f"This agent serves no sidecar for the service {service!r}", status=404)
+def _not_served(service: str, advice: str = "") -> ApiResponse:
+    return text_response(f"This agent serves no sidecar for the service {service!r}{advice}", status=404)

@@ -204,7 +204,9 @@ def test_a_tap_outlives_the_only_worker(served):
 
 def test_a_tap_of_a_service_without_a_sidecar_is_rejected(served):
     response = httpx.get(f"{served.url}/v1/agent/proxy/tap?service=nobody")
-    assert (response.status_code, response.text) == (404, "This agent serves no sidecar for the service 'nobody'")
+    advice = "To tap the sidecars of all agents, use `mesh tap -everywhere`"
+    assert response.status_code == 404
+    assert response.text == f"This agent serves no sidecar for the service 'nobody'. {advice}"
     served.views.batches = [((), 0), ((record(),), 0)]
     assert httpx.get(f"{served.url}/v1/agent/proxy/tap?service=web&max=1").status_code == 200
 
