@@ -4,6 +4,7 @@ from collections.abc import Iterable, Iterator, Sequence
 from typing import Annotated, TypedDict
 
 import msgspec
+from msgspec.structs import replace
 
 from mesh.errors import ConfigError
 from mesh.model.catalog import TERMINATING_KIND
@@ -25,7 +26,7 @@ from mesh.rules.resources.names import labels_in_filter, spellings
 from mesh.rules.traffic.chain import Chain, ChainTarget, Instances, TracedChain, trace_chain
 from mesh.rules.traffic.effective import ServiceConfig, TrafficConfig, forward_all, general_config, may_carry_http
 from mesh.rules.traffic.neutral import TargetPolicy, target_names
-from mesh.rules.traffic.ports import ServicePorts
+from mesh.rules.traffic.ports import PortLevelPolicy, ServicePorts
 from mesh.rules.traffic.route import Forward, Rule, WeightedTarget
 from mesh.rules.traffic.service_resources import parse_target
 from mesh.rules.traffic.sources import Source, entry_source
@@ -243,7 +244,8 @@ def _policies(traced: TracedChain, config: TrafficConfig) -> list[EffectivePolic
     found: dict[tuple[Source | None, tuple[str, ...]], list[str]] = {}
     for target in (one for one in (chain.target, *chain.targets) if one.name in used):
         if policy := traced.policies.get(fold(target.name)):
-            found.setdefault((policy.source, tuple(_settings(policy.value))), []).append(target.name)
+            value = _without_connect_timeout(policy.value) if target.connect_timeout_s else policy.value
+            found.setdefault((policy.source, tuple(_settings(value))), []).append(target.name)
         if settings := tuple(_resolver_settings(target, policy.value if policy else None)):
             resolver = _resolver(config.service(target.instances[0].service))
             found.setdefault((resolver, settings), []).append(target.name)
@@ -254,9 +256,16 @@ def _policies(traced: TracedChain, config: TrafficConfig) -> list[EffectivePolic
     ]
 
 
+def _without_connect_timeout(policy: TargetPolicy) -> TargetPolicy:
+    """Return a policy without the one setting that a service-resolver overrides."""
+    if isinstance(policy, PortLevelPolicy):
+        policy = replace(policy, by_port={port: _without_connect_timeout(one) for port, one in policy.by_port.items()})
+    return replace(policy, connect_timeout_s=0.0)
+
+
 def _resolver_settings(target: ChainTarget, policy: TargetPolicy | None) -> Iterator[str]:
     """Yield the settings from the target's service-resolver that its policy does not override."""
-    if target.connect_timeout_s and not (policy and policy.connect_timeout_s):
+    if target.connect_timeout_s:
         yield f"connect_timeout_s {target.connect_timeout_s:g}"
     if target.request_timeout_s:
         yield f"request_timeout_s {target.request_timeout_s:g}"

@@ -121,13 +121,15 @@ async def test_consuls_entries_are_sources_until_a_virtual_service_replaces_them
     assert routes(await routing(api)) == [({"api": 100}, ["VirtualService front"])]
 
 
-async def test_a_policy_hides_the_resolvers_setting_that_it_overrides(api):
-    await write(api, "service-resolver", "api", {"ConnectTimeout": "7s"})
+async def test_a_policy_overrides_the_resolvers_balancer_but_not_its_connect_timeout(api):
+    await write(api, "service-resolver", "api", {"ConnectTimeout": "7s", "LoadBalancer": {"Policy": "round_robin"}})
     policy = {"loadBalancer": {"simple": "RANDOM"}, "connectionPool": {"tcp": {"connectTimeout": "2s"}}}
     await apply(api, "DestinationRule", "pool", {"host": "api", "trafficPolicy": policy})
-    (found,) = (await routing(api))["Policies"]
-    assert sources(found) == ["DestinationRule pool"]
-    assert {"connect_timeout_s 2", "load_balancing.kind random"} <= set(found["Settings"])
+    of_policy, of_resolver = (await routing(api))["Policies"]
+    assert sources(of_policy) == ["DestinationRule pool"]
+    assert "load_balancing.kind random" in of_policy["Settings"]
+    assert "connect_timeout_s 2" not in of_policy["Settings"]
+    assert (sources(of_resolver), of_resolver["Settings"]) == (["service-resolver api"], ["connect_timeout_s 7"])
 
 
 async def test_private_routes_are_shown_for_callers_in_their_namespace(api):
