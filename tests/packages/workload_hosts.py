@@ -91,8 +91,8 @@ def _build_from_sources(folder: Path, root: Path = ROOT, on_hosts: str = SOURCES
     (tree / "bin").mkdir()
     (tree / "bin/python3").symlink_to(f"{PYTHON}/bin/python3")
     shutil.copy(root / "packaging/files/mesh", tree / "bin")
-    for source in root.glob("agent/root/*.c"):
-        subprocess.run(["gcc", "-Os", "-static", "-o", tree / f"bin/mesh-{source.stem}", source], check=True)
+    for source in root.glob("agent/**/runtime.c"):  # its folder differs between releases, and the first ones lack it
+        subprocess.run(["gcc", "-Os", "-static", "-o", tree / "bin/mesh-runtime", source], check=True)
     for package in ("agent", "mesh"):  # the hosts cannot write bytecode
         compileall.compile_dir(root / package, quiet=1)
     environment = os.environ | {"PATH": f"{ROOT}/.tools/bin:{os.environ['PATH']}"}
