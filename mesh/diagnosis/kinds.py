@@ -588,7 +588,7 @@ _TRAFFIC = Check(group="services", name="traffic")
 TRAFFIC_OK = _TRAFFIC.passed("traffic-ok")
 TRAFFIC_NOT_CHECKED = _TRAFFIC.kind("traffic-not-checked", "Some hosts have sent no traffic metrics.", "unknown")
 TRAFFIC_UNEXPLAINED = _TRAFFIC.kind(
-    "traffic-unexplained", "Services fail or are slow, and none of them is a suspect.", "ok"
+    "traffic-unexplained", "Services fail or are slow, and neither a suspect nor an outage explains it.", "ok"
 )
 TRAFFIC_STOPPED = _TRAFFIC.kind("traffic-stopped", "Steady calls have stopped abruptly.", "ok")
 CONNECTIONS_CLOSED = _TRAFFIC.kind("connections-closed", "A service's own sidecar has reset open connections.", "ok")

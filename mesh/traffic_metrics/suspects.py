@@ -86,7 +86,8 @@ class Ranking(msgspec.Struct, frozen=True, kw_only=True):
     """The suspects, the likeliest first.
 
     `explained` maps services to the upstreams that explain their problem, even a brief or a permanent one.
-    `unexplained` has the services with a lasting problem if there is no suspect. `nodes` precedes the `suspects`.
+    `unexplained` has the services with a lasting problem if there is no suspect, unless an outage explains it.
+    `nodes` precedes the `suspects`.
     """
 
     suspects: tuple[Suspect, ...]
@@ -326,7 +327,7 @@ class _Graph:
                 for service in services
                 if service.reasons and not service.own_failed
             },
-            unexplained=() if is_settled else tuple(sorted(s.name for s in services if self._is_unexplained(s))),
+            unexplained=() if is_settled else self._unexplained(),
         )
 
     def _witnesses(self) -> Iterator[Witness]:
@@ -378,8 +379,19 @@ class _Graph:
         upstreams = (self._services[edge.destination] for edge in service.broken_upstreams)
         return any(all(self._services[e.destination] is not service for e in up.broken_upstreams) for up in upstreams)
 
-    def _is_unexplained(self, service: _Service) -> bool:
-        return service.has_degraded and not any(self._services[e.destination].has_new_mix for e in service.reasons)
+    def _unexplained(self) -> tuple[str, ...]:
+        """Return the degraded services without a known cause. One that is down is a cause before it is a suspect."""
+        down = [service for name, service in self._services.items() if name in self._catalog.down]
+        harmful = [edge for service in down for edge in service.inbound if self._victims[edge]]
+        explained = {*down, *self._affected(_Service(), harmful)}
+        names = (
+            service.name
+            for service in self._services.values()
+            if service.has_degraded
+            and service not in explained
+            and not any(self._services[edge.destination].has_new_mix for edge in service.reasons)
+        )
+        return tuple(sorted(names))
 
     def _evidence(self, service: _Service) -> tuple[Kind, list[Symptoms]] | None:
         """Return a service's own lasting problem, and the edges that show it."""

@@ -10,7 +10,7 @@ from mesh.traffic_metrics.instances import InstanceMetrics
 from mesh.traffic_metrics.memory import Counted, Memory, Shown
 from mesh.traffic_metrics.report import EdgeMetrics, MetricsRequest, without_denied_failures
 from mesh.traffic_metrics.suspects import rank
-from mesh.traffic_metrics.trends import Period, Trend, onset
+from mesh.traffic_metrics.trends import Period, Trend, onset, total
 from tests.sim.incidents import FAULTS, Application, Service, counts_of, disturb, histogram, inject
 
 QUIET = ("load", "deployments", "noise", "polls", "streams")
@@ -249,6 +249,19 @@ def test_the_ranking_admits_that_it_cannot_tell(edges):
     ranking = rank(edges)
     assert not ranking.suspects
     assert "web" in ranking.unexplained
+
+
+@pytest.mark.parametrize(("down", "expected"), [("db", ("shop",)), ("other", ("db", "shop", "web"))])
+def test_an_outage_that_is_too_young_for_a_suspect_is_not_unexplained(down, expected):
+    usual = Period(counts=Counts(bytes_sent=10, bytes_received=10, total_ms=10.0), seconds=10.0)
+    slow = replace(usual, counts=replace(usual.counts, total_ms=600.0))
+    failing = replace(usual, counts=Counts(requests=20, failed=20))
+    polls = failing, failing, slow, slow, usual, usual
+    trend = Trend(normal=total([usual] * 6), recent=polls)
+    pool = EdgeMetrics("web", "db", "tcp", 0.0, total(polls).counts, trend=trend)
+    unrelated = edge(">shop", 20, 900), edge("shop>new", 0, 880)
+    ranking = rank([edge(">web", failed=30), pool, *unrelated], catalog=Catalog(down=frozenset({down})))
+    assert (ranking.suspects, ranking.unexplained) == ((), expected)
 
 
 @pytest.mark.parametrize(("failed", "expected"), [(3, []), (30, ["api"])])
