@@ -293,6 +293,7 @@ class Memory:
     def _remember(self, reading: Reading, unix_s: float) -> None:
         self._readings.append(reading)
         for edge, counts in reading.edges.items():
+            self._last_at[edge] = unix_s
             if has_success(edge[2], counts):
                 self._flows.setdefault(edge, Flow()).add(counts, reading.began_at, reading.ended_at)
         while self._readings[0].ended_at <= reading.ended_at - 60.0:
@@ -302,8 +303,6 @@ class Memory:
             minute, former = self._minutes.pop()
             reading = _merge_readings(former, reading)
         self._minutes.append((minute, _limit_edges(reading)))
-        for edge in reading.edges:
-            self._last_at[edge] = unix_s
         for edge in [edge for edge, at in self._last_at.items() if at <= unix_s - WINDOW_S_MAX]:
             del self._last_at[edge]
             self._flows.pop(edge, None)

@@ -306,3 +306,11 @@ def test_a_denied_request_counts_on_the_edge_on_which_its_caller_has_counted_it(
     assert denials(denied=1) == {"tcp": 1}
     assert denials(denied=5) == {"http": 3, "tcp": 2}
     assert denials(denied=1, requests=1) == {"http": 1, "tcp": 0}
+
+
+def test_the_time_of_the_last_call_does_not_advance_with_the_rest_of_its_minute():
+    memory = Memory()
+    for now in range(0, 70, 10):
+        rows = (Counted(1, "web", "api", "tcp", Counts(requests=int(now > 0))),)
+        memory.take({1: Shown(now, rows)}, now, 6000.0 + now)
+    assert memory.last_at == {("web", "api", "tcp"): 6010.0}
