@@ -2,9 +2,11 @@
 
 import shlex
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
-from datetime import datetime
+from datetime import datetime, timedelta
+from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
 from agent.diagnosis.checks.cluster import list_names
 from agent.diagnosis.checks.traffic import BLOCKED_AGE_MAX, FindGateways, ObservedEgress
@@ -17,6 +19,7 @@ from mesh.model.kubernetes_services import POD_KEY
 from mesh.names import fold, is_service_label, split_qualified_name
 from mesh.proxy.routing.external_match import is_ip_address
 
+_CEASED_AFTER: Final = timedelta(seconds=20)  # two polls without a call
 _PROJECT_ADVICE = "follow the advice in this finding; for details: journalctl -u mesh-workloads"
 _LOG_ADVICE = "correct that, and start it again unless it starts by itself; see also: journalctl -u mesh-workloads"
 
@@ -62,6 +65,9 @@ def check_workloads(found: WorkloadList, reported: Collection[str]) -> Iterator[
         yield Finding.of(kinds.WORKLOADS_OK, text)
 
 
+RoutesTo = Callable[[str, str], bool]  # whether the rules of an upstream may send its calls to a service
+
+
 class _Upstream(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     destination_name: str = ""
 
@@ -70,10 +76,12 @@ class _Proxy(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     mode: str = ""
     upstreams: tuple[_Upstream, ...] | None = None
 
-    def may_call(self, service: str) -> bool:
-        """Return False if it has only explicit upstreams, and none of them is this service."""
+    def may_call(self, service: str, routes_to: RoutesTo) -> bool:
+        """Return False if it has only explicit upstreams, and none of them leads to this service."""
         names = {fold(upstream.destination_name) for upstream in self.upstreams or ()}
-        return self.mode == "transparent" or not names or fold(service) in names
+        if self.mode == "transparent" or not names or fold(service) in names:
+            return True
+        return any(routes_to(name, service) for name in names)
 
 
 class CatalogSidecar(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
@@ -91,7 +99,36 @@ def may_still_call(sidecars: Sequence[CatalogSidecar], service: str, is_declared
     are_pods = bool(sidecars) and all(POD_KEY in (sidecar.service_meta or ()) for sidecar in sidecars)
     if are_pods and split_qualified_name(service)[0] != service and not is_declared():
         return False
-    return not sidecars or any(sidecar.service_proxy.may_call(service) for sidecar in sidecars)
+    return has_upstream(sidecars, service, lambda *_: False)
+
+
+def has_upstream(sidecars: Sequence[CatalogSidecar], service: str, routes_to: RoutesTo) -> bool:
+    """Return False if it is certain that no upstream of a caller's sidecars leads to a service."""
+    return not sidecars or any(sidecar.service_proxy.may_call(service, routes_to) for sidecar in sidecars)
+
+
+def with_corrected_upstreams(
+    findings: Iterable[Finding], edges: Sequence[EdgeRow], is_upstream: Callable[[EdgeRow], bool], now: datetime
+) -> Iterator[Finding]:
+    """Reduce the failed calls to a service to a warning if they have ceased, and no caller has that upstream.
+
+    Such a service cannot recover by successful calls. The calls must have ceased, because a filter needs no upstream.
+    """
+
+    def is_corrected(edge: EdgeRow) -> bool:
+        has_ceased = edge.last_at is not None and now - datetime.fromisoformat(edge.last_at) >= _CEASED_AFTER
+        return has_ceased and not is_upstream(edge)
+
+    for finding in findings:
+        failed = [edge for edge in edges if edge.failed and fold(edge.destination) == fold(finding.name)]
+        if finding.code == kinds.CALLS_FAIL.code and failed and all(map(is_corrected, failed)):
+            callers = sorted({edge.source for edge in failed})
+            text = (
+                f"recent calls from {list_names(callers)} have failed, but it is no longer an upstream of any of them"
+            )
+            fix = f"confirm that the callers have recovered: mesh traffic {callers[0]}"
+            finding = replace(finding, level="warning", text=text, fix=fix)
+        yield finding
 
 
 def check_missing_instances(

@@ -36,6 +36,18 @@ class _Link(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
     service: _Named
 
 
+class _Target(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    service: str
+
+
+class _Chain(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    targets: dict[str, _Target]
+
+
+class _ChainResponse(msgspec.Struct, rename="pascal", frozen=True, kw_only=True):
+    chain: _Chain
+
+
 class Response(msgspec.Struct, frozen=True, kw_only=True):
     status: int
     body: bytes
@@ -84,6 +96,11 @@ class AgentQueries(ABC):
     def routes(self, service: str) -> tuple[RouteRow, ...]:
         """Return the routes of a service, the worst first."""
         return (self.optional(f"/v1/mesh/routes/{segment(service)}", Routes) or Routes()).routes
+
+    def routes_to(self, upstream: str, service: str) -> bool:
+        """Return whether an upstream's discovery chain has a service as a target, or cannot be read."""
+        found = self.optional(f"/v1/discovery-chain/{segment(upstream)}", _ChainResponse)
+        return found is None or any(fold(target.service) == fold(service) for target in found.chain.targets.values())
 
     def terminating_gateways(self, service: str) -> list[str]:
         """Return the names of the terminating gateways that link a service."""

@@ -327,10 +327,19 @@ def _check_auth_methods(queries: AgentQueries) -> Iterator[Finding]:
     return queries.evaluate("access", "/v1/acl/auth-methods", tuple[settings.AuthMethod, ...], look)
 
 
+def _sidecars_of(queries: AgentQueries, service: str) -> tuple[workloads.CatalogSidecar, ...]:
+    return queries.optional(f"/v1/catalog/connect/{segment(service)}", tuple[workloads.CatalogSidecar, ...]) or ()
+
+
+def _is_upstream(queries: AgentQueries, edge: EdgeRow) -> bool:
+    sidecars = _sidecars_of(queries, edge.source) if is_service_label(edge.source) else ()
+    return workloads.has_upstream(sidecars, edge.destination, queries.routes_to)
+
+
 def _may_still_call(queries: AgentQueries, caller: str, service: str) -> bool:
-    sidecars = queries.optional(f"/v1/catalog/connect/{segment(caller)}", tuple[workloads.CatalogSidecar, ...])
+    sidecars = _sidecars_of(queries, caller)
     declaration = f"/v1/config/{DECLARING_KIND}/{segment(service)}"
-    return workloads.may_still_call(sidecars or (), service, lambda: bool(queries.optional(declaration, dict)))
+    return workloads.may_still_call(sidecars, service, lambda: bool(queries.optional(declaration, dict)))
 
 
 def _check_services(queries: AgentQueries, own: cluster.AgentSelf | None) -> Iterator[Finding]:
@@ -386,8 +395,18 @@ def _check_services(queries: AgentQueries, own: cluster.AgentSelf | None) -> Ite
         earlier = [edge for edge in missing if edge.failed and _may_still_call(queries, edge.source, edge.destination)]
         yield from workloads.check_missing_instances((*metrics.edges, *earlier), known, queries.terminating_gateways)
 
+    def with_corrections(metrics: Traffic) -> Iterator[Finding]:
+        registered = {fold(service.name) for service in overview.services}
+        missing = [
+            edge
+            for edge in metrics.edges
+            if is_service_label(edge.destination) and fold(edge.destination) not in registered
+        ]
+        is_upstream = partial(_is_upstream, queries)
+        return workloads.with_corrected_upstreams(look(metrics), missing, is_upstream, datetime.now(UTC))
+
     yield from workloads.check_missing_intentions(denied, rules_of)
-    yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, look)
+    yield from queries.evaluate("services", "/v1/mesh/traffic", Traffic, with_corrections)
     if egress:
         yield from traffic.check_egress(egress, datetime.now(UTC))
 

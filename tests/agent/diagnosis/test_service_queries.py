@@ -17,7 +17,7 @@ from mesh.model.change import Change, Journal, ServiceSince
 from mesh.model.check import Check
 from mesh.model.command import Register
 from mesh.model.host_workloads import READY_CHECK_NAMES
-from tests.agent.api.registrations import register
+from tests.agent.api.registrations import register, sidecar
 from tests.sim.incidents import Application
 from tests.support.agents.incident_api import traffic_body
 from tests.support.state import api_server
@@ -81,6 +81,29 @@ async def test_a_deny_that_stops_calls_comes_first_although_the_caller_hides_it(
     assert (first.code, first.is_suspect) == (code, code == "calls-denied")
     assert ("intention s0 → s1 changed" in first.text) == first.is_suspect
     assert "calls-denied" not in [finding.code for finding in rest]
+
+
+@pytest.mark.parametrize("rate", [0.05, 1.5], ids=["few calls", "many calls"])
+@pytest.mark.parametrize(
+    ("upstream", "idle_s", "level"),
+    [("db", 30, "warning"), ("db", 0, "failure"), ("dbb", 30, "failure"), ("alias", 30, "failure")],
+    ids=["corrected", "still called", "still an upstream", "behind a redirect"],
+)
+async def test_a_missing_service_is_only_a_warning_once_its_upstream_is_corrected(api, rate, upstream, idle_s, level):
+    app = Application(1, size=3)
+    missing = app.services[0]
+    missing.name, missing.calls, missing.fault = "dbb", [], lambda *_: (0.0, True)
+    app.epoch_s, app.rate = Runtime().unix_time_s() - 150 - idle_s, rate
+    app.run(140)
+    app.rate = max(rate, 0.2)
+    app.run(10)
+    app.rate = 1e-9
+    app.run(idle_s)
+    await register(api, "n0", service={"Service": "gateway"})
+    await register(api, "n0", service=sidecar("gateway", upstream))
+    await api.put("/v1/config", {"Kind": "service-resolver", "Name": "alias", "Redirect": {"Service": "dbb"}})
+    (finding,) = (finding for finding in await findings_of(api, app) if finding.name == "dbb")
+    assert (finding.level, "no longer an upstream" in finding.text) == (level, level == "warning")
 
 
 @pytest.fixture
