@@ -459,7 +459,9 @@ class _Graph:
         return toward
 
     def _suspect(self, service: _Service, kind: Kind, edges: list[Symptoms]) -> Suspect:
-        toward = self._affected(service, edges)
+        # A frozen database fails one caller's new connections, and only keeps another's pool waiting.
+        harmful = [edge for edge in service.inbound if edge in edges or self._victims[edge]]
+        toward = self._affected(service, harmful)
         entries = [caller for caller in toward if not any(edge.source for edge in caller.inbound)]
         path = [[service, *toward, *entries][-1]]
         while path[-1] is not service:

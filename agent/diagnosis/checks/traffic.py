@@ -5,6 +5,7 @@ import shlex
 from collections import Counter
 from collections.abc import Callable, Collection, Iterable, Iterator, Mapping, Sequence
 from datetime import datetime, timedelta
+from itertools import takewhile
 from typing import Final
 
 import msgspec
@@ -248,7 +249,7 @@ def _check_failing(
             or of_network(key)
             or _denied_cause(name, traffic.edges, failed)
             or closed_cause(name, traffic, failed)
-            or _live_cause(name, callers[0], calls, tap, sick)
+            or _live_cause(name, callers[0], calls, tap, sick, _upstream_advice(name, traffic, explained))
         )
         if cause in _FOR_PODS and has_pods(name, find_instances):
             fix = _FOR_PODS[cause]
@@ -257,7 +258,7 @@ def _check_failing(
             kinds.CALLS_FAIL, _with(f"{text}: {cause}" if cause else text, sick) + routes, fix, *objects, level=level
         )
     hidden = sorted((instances.keys() | edges.keys()) - {*reported, *explained})
-    yield from _check_hidden(traffic, hidden, edges, instances, of_network)
+    yield from _check_hidden(traffic, hidden, edges, instances, of_network, explained)
 
 
 def _check_hidden(
@@ -266,6 +267,7 @@ def _check_hidden(
     edges: Mapping[str, Sequence[EdgeRow]],
     instances: Mapping[str, list[InstanceRow]],
     of_network: Callable[[str], tuple[str, str] | None],
+    down: Collection[str],
 ) -> Iterator[Finding]:
     """Yield the problems that retries, ejection or the time since a request stalled hide from the error rate."""
     for key in keys:
@@ -273,10 +275,14 @@ def _check_hidden(
         frozen, sick = [one for one in slow if one.unanswered_s], instances.get(key, [])
         hanging = _hanging(edges.get(key, ()), 1 if frozen or sick else FAILURES_MIN)
         if sick:
-            cause, fix = of_network(key) or (hanging or "an instance is failing", _instance_fix(sick[0]))
+            fix = _instance_fix(sick[0], _upstream_advice(key, traffic, down))
+            cause, fix = of_network(key) or (hanging or "an instance is failing", fix)
             yield Finding.of(kinds.INSTANCE_FAILING, _with(cause, sick), fix, *_with_nodes(sick[0].service, sick))
         elif hanging:
-            fix = "restart the instance that holds them, and give the calls a timeout"
+            fix = (
+                _upstream_advice(key, traffic, down)
+                + "restart the instance that holds them, and give the calls a timeout"
+            )
             yield Finding.of(
                 kinds.CALLS_HANG, _with(hanging, frozen), fix, *_with_nodes(edges[key][0].destination, frozen)
             )
@@ -324,7 +330,20 @@ def _with_nodes(service: str, instances: Sequence[InstanceRow]) -> list[ObjectRe
     return [service_ref(service), *node_refs({instance.node for instance in instances if instance.node})]
 
 
-def _instance_fix(instance: InstanceRow) -> str:
+def _upstream_advice(name: str, traffic: Traffic, down: Collection[str]) -> str:
+    """Return the start of a fix if a service calls one that is down or a likelier suspect, or else "".
+
+    The ranking may lack the calls to prove that this upstream is the cause, so the service's own fix follows.
+    """
+    called = {
+        fold(e.destination): e.destination for e in traffic.edges if fold(e.source) == fold(name) and not e.is_idle
+    }
+    likelier = takewhile(lambda key: key != fold(name), (fold(suspect.service) for suspect in traffic.suspects))
+    upstream = next((called[key] for key in (*likelier, *sorted(down)) if key in called), "")
+    return upstream and f"start with {upstream}, which it calls; if that is not the cause, "
+
+
+def _instance_fix(instance: InstanceRow, upstream_advice: str) -> str:
     name, where, cause = instance.service, instance.node or instance.address, instance.cause
     if cause == UNACKNOWLEDGED:
         return f"check that the host {where} is running, and that the callers' hosts reach it"
@@ -333,12 +352,14 @@ def _instance_fix(instance: InstanceRow) -> str:
     if cause == SLOW_HANDSHAKE:
         return f"check the CPU load of {where} and of the callers' hosts, and raise the connect timeout if you set one"
     if cause == CANCELLED and not instance.working_peers:
-        return f"find what {name} on {where} waits for; if its calls should take that long, raise the callers' timeout"
+        fix = f"find what {name} on {where} waits for; if its calls should take that long, raise the callers' timeout"
+        return upstream_advice + fix
     if cause in (STALLED, UNREAD, CANCELLED, "hanging"):
-        return f"find what {name} on {where} waits for, or restart it"
+        return f"{upstream_advice}find what {name} on {where} waits for, or restart it"
     if cause == "status-503":  # callers cannot tell the sidecar's responses from the application's
         where += ", and Mesh's worker.log there, because a sidecar can also send 503"
-    return f"read the log of {name} on {where}; see the calls: mesh tap -everywhere -direction inbound -service {name}"
+    fix = f"read the log of {name} on {where}; see the calls: mesh tap -everywhere -direction inbound -service {name}"
+    return upstream_advice + fix
 
 
 def _configured_cause(
@@ -415,14 +436,19 @@ def closed_cause(name: str, traffic: Traffic, failed: int) -> tuple[str, str] | 
 
 
 def _live_cause(
-    name: str, caller: str, calls: Sequence[Call], sample: Sample, instances: Sequence[InstanceRow]
+    name: str,
+    caller: str,
+    calls: Sequence[Call],
+    sample: Sample,
+    instances: Sequence[InstanceRow],
+    upstream_advice: str,
 ) -> tuple[str, str]:
     """Return the cause and the fix that the response flags of live calls indicate.
 
     The cause is "" if it is unknown, or adds nothing to what the failing `instances` show.
     """
     if instances and instances[0].cause in (UNREACHABLE, UNACKNOWLEDGED, SLOW_HANDSHAKE, STALLED):
-        return "", _instance_fix(instances[0])
+        return "", _instance_fix(instances[0], upstream_advice)
     failed = [one for one in calls if one.has_failed]
     # The response came from the destination's sidecar or application, or the target is a subset with another name.
     if not _flagged_calls(failed):
@@ -432,15 +458,16 @@ def _live_cause(
         endpoint = next(call.endpoint for one, call in flagged if one == key) or "its sidecar"
         words = {"name": name, "caller": caller, "endpoint": endpoint}
         cause, fix = (part.format(**words, explain=f"mesh explain -from {caller} -to {name}") for part in _CAUSES[key])
-        return cause, fix
+        return cause, upstream_advice + fix if key[1] == "UT" else fix
     if instances:
-        return "", _instance_fix(instances[0])
+        return "", _instance_fix(instances[0], upstream_advice)
     if plain := Counter(
         f"gRPC status {one.grpc_status}" if one.grpc_status else one.status for one in failed if not one.flags
     ):
-        fix = f"read its log; see the calls: mesh tap -everywhere -direction inbound -service {name}"
+        fix = f"{upstream_advice}read its log; see the calls: mesh tap -everywhere -direction inbound -service {name}"
         return f"the application responds with {plain.most_common(1)[0][0]}", fix
-    return "", f"see the calls' status and response flags: mesh tap -everywhere -direction outbound -service {caller}"
+    fix = f"see the calls' status and response flags: mesh tap -everywhere -direction outbound -service {caller}"
+    return "", upstream_advice + fix
 
 
 def _flagged_calls(calls: Sequence[Call]) -> list[tuple[tuple[str, str], Call]]:

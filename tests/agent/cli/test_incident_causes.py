@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from msgspec.structs import replace
 
 from agent.cli.diagnosis.check import is_failure, sort_findings
 from agent.cli.diagnosis.notifications import as_problem
@@ -9,7 +10,7 @@ from agent.cli.observability import traffic_view
 from agent.diagnosis.checks import cluster, workloads
 from agent.diagnosis.checks.suspects import with_known_causes
 from agent.diagnosis.checks.traffic import check_traffic
-from agent.diagnosis.traffic_metrics import Traffic
+from agent.diagnosis.traffic_metrics import SuspectRow, Traffic
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.diagnosis import kinds
 from mesh.diagnosis.finding import Finding
@@ -72,6 +73,27 @@ async def test_a_crashed_database_explains_its_callers_although_its_edge_is_idle
     assert "likely root cause: it has no healthy instance" in first.text
     assert effects_of(rest, first) == {"s3", "s0"}
     assert not any(finding.is_suspect for finding in rest)
+
+
+@pytest.mark.parametrize(("caller", "is_pointed"), [("s3", True), ("s1", False)])
+async def test_the_advice_for_a_failing_caller_of_a_suspect_begins_there(caller, is_pointed):
+    app = shop()
+    app.services[0].calls, app.entries = [], app.services[1:]
+    app.services[int(caller[1])].fault = lambda *_: (0.0, app.rng.random() < 0.7)
+    app.run(20)
+    traffic = await traffic_of(app)
+    traffic = replace(traffic, suspects=(SuspectRow(service="db", kind="failing", text="calls hang"),))
+    overview = cluster.Overview(tuple(cluster.Service(service.name, 0, 1, "") for service in app.services))
+    found = {finding.name: finding for finding in check_traffic(traffic, overview, (), lambda _: ())}
+    assert found[caller].fix.startswith("start with db, which it calls") == is_pointed
+    assert f"read the log of {caller}" in found[caller].fix
+
+
+async def test_the_advice_leads_to_a_database_that_has_just_stopped():
+    app = shop()
+    app.database.is_down = True
+    app.run(20)
+    assert {finding.name: finding.fix for finding in await findings_of(app)}["s3"].startswith("start with db")
 
 
 async def test_a_service_that_is_down_is_not_narrowed_to_the_instance_that_failed_last():

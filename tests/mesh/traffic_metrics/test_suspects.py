@@ -213,6 +213,14 @@ def test_a_service_that_is_down_stays_the_suspect_beside_a_few_failures_or_its_o
     assert ("web", "down") in [(one.service, one.kind) for one in suspects]
 
 
+def test_a_suspect_affects_a_caller_whose_calls_show_another_symptom():
+    failing = replace(stalled(), source="scheduler")
+    ranking = rank([edge("shop>web", 20, 4000, failed=70), tcp(100), failing])
+    (suspect,) = ranking.suspects
+    assert (suspect.service, suspect.kind, ranking.explained) == ("db", "failing", {"web": ["db"]})
+    assert set(suspect.affected) == {"scheduler", "web", "shop"}
+
+
 @pytest.mark.parametrize(("cause", "nodes"), [("unacknowledged", ("n2",)), ("unread", None)])
 def test_a_peer_that_stops_acknowledging_names_its_host(cause, nodes):
     catalog = Catalog(nodes={"web": frozenset({"n0", "n1"}), "db": frozenset({"n2", "n3"})})
