@@ -14,7 +14,11 @@ def struct_schema(kind: type) -> dict[str, Any]:
     schema = dict(msgspec.json.schema_components((kind,))[1][kind.__name__])
     for field in schema["properties"].values():
         field.pop("description", None)
-        field["type"] = [field.get("type", "string")]
+        value, *nulls = field.pop("anyOf", [{}])  # an optional field
+        field |= value
+        field["type"] = [field.get("type", "string"), *(one["type"] for one in nulls)]
+        if nulls and "enum" in field:
+            field["enum"] = [*field["enum"], None]
         for members in ("items", "additionalProperties"):
             if "$ref" in field.get(members, ()):
                 field[members] = {"type": "object"}
