@@ -80,16 +80,12 @@ def test_earlier_containers_keep_their_addresses_through_a_deployment(host):
         assert seen_by(host, name) == host.address
 
 
-def test_the_command_asks_before_callers_appear_local(host):
+def test_the_callers_of_a_unit_on_loopback_do_not_appear_local(host):
     start_unit(host, "private", 7001, LOCAL)
-    at_terminal = "echo {} | script -qec 'mesh service add private -unit private -port 7001' /dev/null"
-    status, output = host.run(at_terminal.format("n"))
-    assert status
-    assert "listens only on loopback" in output
-    assert not host.path("/etc/systemd/system/private.service.d").exists()
-    host.require(at_terminal.format("y"))
-    assert seen_by(host, "private") == LOCAL
-    wait_for_report(host, f"private.service: all its callers appear as {LOCAL}")
+    output = host.require("mesh service add private -unit private -port 7001")
+    assert f"listens only on loopback, so its callers appear as {UNIT_ADDRESS}" in output
+    assert seen_by(host, "private") == UNIT_ADDRESS
+    wait_for_report(host, f"private.service: it listens only on loopback, so all its callers appear as {UNIT_ADDRESS}")
     start_unit(host, "private", 7001, "0.0.0.0")
     assert seen_by(host, "private") == host.address
 
@@ -100,7 +96,7 @@ def test_a_unit_that_retreats_to_loopback_gets_no_local_callers(host):
     assert seen_by(host, "moving") == host.address
     start_unit(host, "moving", 7002, LOCAL)
     assert seen_by(host, "moving") == UNIT_ADDRESS
-    wait_for_report(host, "warning.*moving.service: it listens only on loopback")
+    wait_for_report(host, "hint.*moving.service: it listens only on loopback")
 
 
 def test_a_container_in_an_internal_network_still_gets_calls(host):
