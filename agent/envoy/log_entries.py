@@ -367,7 +367,8 @@ def _count_request(tally: Tally, entry: Entry) -> None:
     status = response.response_code.value
     if status == 200 and _is_unserved(common):  # Envoy's own response to a gRPC call
         status = 503
-    tally.request(status, _grpc_status(response), 1000.0 * _seconds(common.duration), _flags(common))
+    latency = common.time_to_first_upstream_rx_byte if status == 101 else common.duration
+    tally.request(status, _grpc_status(response), 1000.0 * _seconds(latency), _flags(common))
     tally.metrics.overflowed += common.response_flags.upstream_overflow
 
 

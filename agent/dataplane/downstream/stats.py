@@ -26,6 +26,7 @@ from mesh.proxy.telemetry.access_log.connection import LoggedConnection
 from mesh.proxy.telemetry.access_log.values import response_code
 from mesh.proxy.telemetry.collector import PATH_LENGTH_MAX, Resource
 from mesh.proxy.telemetry.stalls import ABANDON_S
+from mesh.proxy.telemetry.streams import BODY_S_MIN, is_stream
 from mesh.proxy.telemetry.success import failure_cause, is_error, request_outcome, status_class, status_of_grpc
 from mesh.proxy.telemetry.trace_context import TraceContext
 from mesh.proxyconfig.listener import ListenerConfig, StatsConfig
@@ -75,6 +76,14 @@ def _unanswered_status(exchange: Exchange) -> int:
     request = exchange.request
     is_open_stream = not exchange.request_ended and is_grpc(request) and request.header(TIMEOUT) is None
     return status_of_grpc(CANCELLED) if is_open_stream else 0
+
+
+def _has_streamed(exchange: Exchange, ended_at: float) -> bool:
+    """Return whether an upstream has responded with an upgrade or a stream."""
+    response = exchange.response_head
+    if response is None or not exchange.response_at:
+        return False
+    return exchange.relaying or is_stream(exchange.request, response, ended_at - exchange.response_at)
 
 
 def _count_retried(metrics: TargetMetrics, exchange: Exchange) -> None:
@@ -189,7 +198,10 @@ class ListenerStats:
     def record_request(self, exchange: Exchange) -> None:
         """Count, log and trace a finished request."""
         ended_at = self._reactor.time()
-        latency_ms = (ended_at - exchange.started_at) * 1000.0
+        duration_ms = (ended_at - exchange.started_at) * 1000.0
+        latency_ms = duration_ms
+        if ended_at - exchange.response_at >= BODY_S_MIN and _has_streamed(exchange, ended_at):
+            latency_ms = (exchange.response_at - exchange.started_at) * 1000.0
         bucket = latency_bucket(latency_ms)
         status = exchange.status or _unanswered_status(exchange)
         kind = status_class(status)
@@ -204,7 +216,7 @@ class ListenerStats:
             if called is not None:
                 metrics.called(called)
         target, unfinished, has_stalled = exchange.plan.target, self.unfinished, False
-        if unfinished.skips and latency_ms < 1000.0 * ABANDON_S:
+        if unfinished.skips and duration_ms < 1000.0 * ABANDON_S:
             unfinished.skips -= 1
         elif exchange.endpoint_host and isinstance(target, PooledTarget):
             has_stalled = unfinished.ended(exchange, target, ended_at)
@@ -261,7 +273,7 @@ class ListenerStats:
             text, name = "ended a call to %s: %s", self.service_name if self.inbound else target.name
             self._reactor.cuts.warning(exchange.details, text, name, exchange.details)
         if self.istio is not None:
-            self.istio.count_request(exchange, called, latency_ms)
+            self.istio.count_request(exchange, called, duration_ms)
         self._count_route(exchange, called, kind, latency_ms, bucket)
         if self.access_log is not None and self._logs_exchange(exchange):
             self.access_log.add(exchange, ended_at)

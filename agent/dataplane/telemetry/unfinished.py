@@ -12,6 +12,7 @@ from agent.dataplane.upstream.target import PooledTarget
 from mesh.proxy.grpc_status import status_of_call
 from mesh.proxy.http_exchange import Exchange
 from mesh.proxy.telemetry.stalls import ABANDON_S, Operations, Waiting, find_stalled
+from mesh.proxy.telemetry.streams import is_event_stream
 from mesh.proxy.telemetry.success import request_outcome
 from mesh.traffic_metrics.instances import CANCELLED, STALLED
 
@@ -56,7 +57,7 @@ class UnfinishedRequests:
             return None
         if head is None:
             cannot_stream = not exchange.attempts or "DC" in exchange.flags  # not yet sent, or no longer awaited
-        elif (head.header(b"content-type") or b"").lower().startswith(b"text/event-stream"):
+        elif is_event_stream(head):
             return None
         else:
             cannot_stream = head.content_length is not None

@@ -151,3 +151,13 @@ def test_series_are_bounded_without_losing_calls_or_crowding_out_other_workloads
     assert sums(text, "mesh_istio_overflow_total") == {"": callers - room}
     assert "so busy counts peers as `other`" in caplog.text
     assert sums("".join(call("quiet", ["web"], IDLE_S)), REQUESTS, "source_workload") == {"web": 1}
+
+
+async def test_a_stream_counts_with_its_whole_duration(autojump_clock):
+    async with shop(AUTO, telemetry()) as (mesh, scrape):
+        for app in mesh.apps.values():
+            app.headers, app.body_delay_s = {"content-type": "text/event-stream"}, 3.0
+        await mesh.request(to="api_shop")
+        durations_ms = sums(scrape(), "istio_request_duration_milliseconds_sum", "reporter")
+        assert sum(row.counts.total_ms for row in mesh.tables.counted()) < 100
+    assert durations_ms == pytest.approx({"source": 3000, "destination": 3000}, abs=100)

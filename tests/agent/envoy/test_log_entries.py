@@ -144,3 +144,13 @@ def test_a_request_is_unfinished_while_its_response_does_not_grow():
         counter.count([from_dict("envoy.data.accesslog.v3.HTTPAccessLogEntry", fields)], http=True)
         ages.append([one.age_s for report in traffic.reports("n1") for one in report.details.unfinished])
     assert ages == [[10.0], [], [30.0], []]
+
+
+@pytest.mark.parametrize(("status", "expected_ms"), [(101, 200), (200, 15_000)])
+def test_the_latency_of_a_websocket_ends_with_its_headers(status, expected_ms):
+    traffic = ExternalTraffic(lambda: 0.0)
+    times = {"duration": "15s", "time_to_first_upstream_rx_byte": "0.2s"}
+    fields = {"common_properties": times, "response": {"response_code": status}}
+    counter = EntryCounter(GATEWAY, TARGETS, "edge", traffic, RepeatedLog(logging.getLogger()))
+    counter.count([from_dict("envoy.data.accesslog.v3.HTTPAccessLogEntry", fields)], http=True)
+    assert [row.counts.total_ms for row in traffic.shown().rows] == [pytest.approx(expected_ms)]
