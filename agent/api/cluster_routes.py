@@ -251,7 +251,7 @@ class ClusterRoutes:
             *InvitationsApi(backend, datacenter, runtime, mode=mode).routes(),
             *OidcApi(backend, datacenter, runtime, mode=mode, ask=backend.ask).routes(),
             *ServiceTokenApi(self._config.node_name, lambda token, call: backend.on_behalf(token).ask(call)).routes(),
-            *NameOwnersApi(backend, self._cluster.acl.rights, self._config.node_name, self._server_token).routes(),
+            *NameOwnersApi(backend, self._cluster.acl.authorizer, self._config.node_name, self._server_token).routes(),
             *AclModeApi(backend, datacenter).routes(),
         )
 

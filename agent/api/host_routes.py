@@ -29,7 +29,7 @@ lazy from agent.api.service_mesh.label_callers import LabelCallersApi
 def host_routes(parts: AgentParts) -> tuple[Route, ...]:
     """Build the routes, without ACL checks."""
     config, runtime, cluster, host = parts.config, parts.runtime, parts.cluster, parts.host
-    name_owners = NameOwnersApi(cluster.backend, cluster.acl.rights, config.node_name, contact=host.contact)
+    name_owners = NameOwnersApi(cluster.backend, cluster.acl.authorizer, config.node_name, contact=host.contact)
     backend, datacenter = cluster.backend, config.datacenter
     return (
         *AgentProxyApi(

@@ -99,6 +99,8 @@ class MetricsPort:
     async def _scrape(self, request: ApiRequest) -> ApiResponse:
         if not self._config.telemetry.anonymous_metrics:
             # Unlike the API, this port does not lend the agent's default token, because its callers are remote.
-            (await self._authorizers.rights(Principal(request.token))).require("agent", "read", self._config.node_name)
+            (await self._authorizers.authorizer(Principal(request.token))).require(
+                "agent", "read", self._config.node_name
+            )
         async with self._scraping:
             return prometheus_response(request, await self._metrics.exposition(with_hostname=False), self._examples)

@@ -76,7 +76,7 @@ class Access(msgspec.Struct, frozen=True, kw_only=True):
 
 async def read_access(
     backend: Backend,
-    rights: AclAuthorizer,
+    authorizer: AclAuthorizer,
     destinations: Collection[str],
     proposal: Proposal | None = None,
     *,
@@ -93,11 +93,11 @@ async def read_access(
     proxies = [service for node in nodes for service in node.services if service.kind]
     await located.read(destinations)
     await located.read_remotes()
-    bypasses = await read_bypasses(backend, rights, destinations)
+    bypasses = await read_bypasses(backend, authorizer, destinations)
     services = [
         name for name in destinations if located.instances[name] or name in bypasses or not is_external_host(name)
     ]
-    names_policies = rights.actual.allows("mesh", "read")
+    names_policies = authorizer.actual.allows("mesh", "read")
 
     def compute() -> Access:
         config = shared_compiler.compile(wanted, located.homes)

@@ -110,9 +110,9 @@ def assess(
 ) -> Assessment:
     """Judge the cluster. An input is None if it could not be read. `is_partial` is true if ACLs hide a part of it."""
     troubled = tuple(node for node in nodes.nodes if node.why)
-    judge = _Judge(overview, traffic, troubled, routing_problems or {}, is_partial=is_partial)
-    services = sorted(map(judge.service, judge.names()), key=judge.place)
-    causes = tuple(judge.causes(services, nodes.quorum))
+    classifier = _HealthClassifier(overview, traffic, troubled, routing_problems or {}, is_partial=is_partial)
+    services = sorted(map(classifier.service, classifier.names()), key=classifier.place)
+    causes = tuple(classifier.causes(services, nodes.quorum))
     unknown = nodes.unknown
     if traffic and traffic.missing:
         unknown += (f"the traffic metrics of {format_list(traffic.missing, 5)}: no response",)
@@ -131,7 +131,7 @@ def assess(
     )
 
 
-class _Judge:
+class _HealthClassifier:
     """The inputs, by the folded names of the services."""
 
     def __init__(

@@ -46,19 +46,21 @@ def with_all_resources(callers: Backend, agents_own: Backend) -> Backend:
     return cast(Backend, _WithResources(callers, agents_own))
 
 
-def own_findings(findings: Iterable[Finding], rights: AclAuthorizer, stored: Entries) -> tuple[Finding, ...]:
+def own_findings(findings: Iterable[Finding], authorizer: AclAuthorizer, stored: Entries) -> tuple[Finding, ...]:
     """Return the findings about the caller's services, and about their resources, config entries and intentions."""
 
     def is_own(subject: str) -> bool:
         first, _, name = subject.rpartition(" ")
         if resource := stored.get((RESOURCE, fold(f"{first}/{name}"))):
-            return may_manage(rights, document_of(resource))
-        return (not first or first.startswith("service-") or first.endswith(" =>")) and may_manage_service(rights, name)
+            return may_manage(authorizer, document_of(resource))
+        return (not first or first.startswith("service-") or first.endswith(" =>")) and may_manage_service(
+            authorizer, name
+        )
 
     return tuple(one for one in findings if is_own(one.name))
 
 
-def team_findings(findings: Iterable[Finding], rights: AclAuthorizer, state: GatewayState) -> tuple[Finding, ...]:
+def team_findings(findings: Iterable[Finding], authorizer: AclAuthorizer, state: GatewayState) -> tuple[Finding, ...]:
     """Return the caller's own findings, with those about its routes that only the unfiltered `state` shows."""
     routes = {str(source_of(one)): one for one in state.stored.values() if is_route(one)}
     further = [one for one in state.findings if one.name in routes]
@@ -67,16 +69,16 @@ def team_findings(findings: Iterable[Finding], rights: AclAuthorizer, state: Gat
         for subject, route in routes.items()
         for text in undefined_providers(route, state.config)
     )
-    own = own_findings(findings, rights, state.stored)
+    own = own_findings(findings, authorizer, state.stored)
     known = {(one.name, one.text) for one in own}
-    own += own_findings((one for one in further if (one.name, one.text) not in known), rights, state.stored)
-    texts = without_other_teams((one.text for one in own), hidden_routes(rights, state.stored))
+    own += own_findings((one for one in further if (one.name, one.text) not in known), authorizer, state.stored)
+    texts = without_other_teams((one.text for one in own), hidden_routes(authorizer, state.stored))
 
     def is_readable(cause: ObjectRef) -> bool:
         if cause.type == "resource":
             resource = state.stored.get((RESOURCE, fold(f"{cause.kind}/{cause.namespace}/{cause.name}")))
-            return resource is not None and may_manage(rights, document_of(resource))
-        return cause.type != "node" or rights.actual.allows("node", "read", cause.name)
+            return resource is not None and may_manage(authorizer, document_of(resource))
+        return cause.type != "node" or authorizer.actual.allows("node", "read", cause.name)
 
     return tuple(
         replace(finding, text=text, objects=tuple(filter(is_readable, finding.objects)))
@@ -85,11 +87,11 @@ def team_findings(findings: Iterable[Finding], rights: AclAuthorizer, state: Gat
 
 
 def route_problems(
-    routes: Iterable[ConfigEntry], rights: AclAuthorizer, state: GatewayState
+    routes: Iterable[ConfigEntry], authorizer: AclAuthorizer, state: GatewayState
 ) -> dict[tuple[str, str], list[str]]:
     """Return the problems in the status of the caller's routes, by their keys. `state` was read unfiltered."""
     found: dict[tuple[str, str], list[str]] = {}
-    hidden = hidden_routes(rights, state.stored)
+    hidden = hidden_routes(authorizer, state.stored)
     for route in routes:
         problems = problems_of(state.statuses.get(source_of(route), Status()))
         problems += undefined_providers(route, state.config)
@@ -97,10 +99,10 @@ def route_problems(
     return found
 
 
-def hidden_routes(rights: AclAuthorizer, stored: Entries) -> dict[str, str]:
+def hidden_routes(authorizer: AclAuthorizer, stored: Entries) -> dict[str, str]:
     """Return the kind of each route that the caller may not read, by its name in texts."""
     routes = (document_of(one) for one in stored.values() if one.kind == RESOURCE and is_route(one))
-    return {str(one.origin): one.kind for one in routes if not may_manage(rights, one)}
+    return {str(one.origin): one.kind for one in routes if not may_manage(authorizer, one)}
 
 
 def without_other_teams(texts: Iterable[str], hidden: Mapping[str, str]) -> list[str]:

@@ -235,7 +235,7 @@ class Resolver:
             # The entries of `?cached` serve the reads that no subscription may serve, and tokens that are not stored.
             # An entry can be behind the servers, so by default it answers only while the host is cut off.
             cache, is_explicit = self._cache, self._settings.sets_use_cache
-            if cache is not None and (cache.rights(lookup) is None if allows_stale(options) else is_explicit):
+            if cache is not None and (cache.authorizer(lookup) is None if allows_stale(options) else is_explicit):
                 answer, use = await cache.read_cached(query, options, token)
                 is_fresh = use is None or not use.is_hit
                 is_allowed = cache.contact.is_cut_off and (use is None or use.age_s <= lookup.max_age_s)

@@ -122,14 +122,14 @@ class Access:
             raise denials[0]
 
 
-def require_leaf(rights: AclAuthorizer, chain_pem: str, trust_domain: str) -> None:
+def require_leaf(authorizer: AclAuthorizer, chain_pem: str, trust_domain: str) -> None:
     """Raise an error unless the chain is that of a service's leaf which the CA would issue for these permissions."""
     workload = _workload_of(chain_pem, trust_domain)
     if workload is None:
         text = "the proxy's configuration still has a private key that was replaced or withdrawn"
         raise GrpcError(Status.UNAVAILABLE, f"{text}; if this lasts, run `mesh check`")
-    rights.require("service", "write", workload.name)
-    require_namespace(rights, workload)
+    authorizer.require("service", "write", workload.name)
+    require_namespace(authorizer, workload)
 
 
 @lru_cache(maxsize=1024)

@@ -105,7 +105,7 @@ class PropagationWaits:
             hosts=tuple(sorted(hosts, key=lambda one: one.node)),
             has_other_callers=bool(store.acl.user_logins or queries.run(store, ListRemoteClusters()).value),
         )
-        return result.visible_to(await self._server.guard.rights(call.asker, call))
+        return result.visible_to(await self._server.guard.authorizer(call.asker, call))
 
     async def _collect(self, work: _Round) -> None:
         with work.scope:

@@ -100,7 +100,7 @@ class ProxyStatuses:
         server, turn = self._server, Turn()
         gathered = await server.backend.ask(EdgesGatherCall(_EDGES_SINCE_S, proxies=True))
         await self._refresh()
-        authorizer = await server.guard.rights(call.asker, call)
+        authorizer = await server.guard.authorizer(call.asker, call)
         reported = {report.node: report for report in gathered.proxies}
         nodes, stale, is_filtered = [], {}, False
         for member in sorted(server.members(), key=lambda one: one.name):

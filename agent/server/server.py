@@ -929,7 +929,7 @@ def add_replication(
         store,
         follower,
         verify,
-        lambda call: guard.rights(call.asker, call),
+        lambda call: guard.authorizer(call.asker, call),
         datacenter=datacenter,
         unix_time_s=runtime.unix_time_s,
         tokens=tokens,

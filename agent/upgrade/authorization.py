@@ -7,7 +7,7 @@ from agent.diagnosis.workloads import Workload
 from agent.upgrade.change import Change, format_names
 from agent.upgrade.cluster import StoredCluster, service_of
 from agent.upgrade.members import Members
-from mesh.acl.granted_namespaces import granted_identity, identity_by_token, rights_of
+from mesh.acl.granted_namespaces import authorizer_of, granted_identity, identity_by_token
 from mesh.acl.owners import name_of
 from mesh.authz.policy_rules import PolicyRule
 from mesh.model.catalog import SIDECAR_KIND
@@ -63,7 +63,7 @@ def _granted_namespaces(cluster: StoredCluster) -> Iterator[Change]:
     if table.mode.mode != "deny" or not any(any(rule.principals()) for rule in rules):
         return
     tokens = (row for _, row in table.of_kind("token") if isinstance(row, AclToken) and not (row.host or row.gateway))
-    authorizers = [rights_of(table, cluster.datacenter, token) for token in tokens]
+    authorizers = [authorizer_of(table, cluster.datacenter, token) for token in tokens]
     found: dict[str, set[str]] = {}
     for node in cluster.nodes:
         for service in node.services:
@@ -72,8 +72,8 @@ def _granted_namespaces(cluster: StoredCluster) -> Iterator[Change]:
                 identity = granted_identity(table, cluster.datacenter, name, node.node.node, None)
                 found.setdefault(name, set()).add(identity.namespace)
     for name, certain in found.items():
-        writers = (rights for rights in authorizers if rights.allows("service", "write", name))
-        if namespaces := (certain | {identity_by_token(rights, name).namespace for rights in writers}) - {""}:
+        writers = (authorizer for authorizer in authorizers if authorizer.allows("service", "write", name))
+        if namespaces := (certain | {identity_by_token(authorizer, name).namespace for authorizer in writers}) - {""}:
             yield Change(
                 kind="rule" if any(certain) else "unknown",
                 subject=f"namespace of {name}",

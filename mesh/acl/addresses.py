@@ -16,20 +16,22 @@ from mesh.model.kubernetes_services import is_from_kubernetes
 from mesh.model.linked_services import destination_of
 
 
-def require_own_addresses(rights: AclAuthorizer, instance: Service) -> None:
+def require_own_addresses(authorizer: AclAuthorizer, instance: Service) -> None:
     """Raise PermissionDenied if the caller's token has `Addresses`, and they do not cover the instance."""
-    if not rights.addresses:
+    if not authorizer.addresses:
         return
     if not is_from_kubernetes(instance):
-        raise _denial(rights, "an instance without the metadata external-source=kubernetes")
-    if others := _addresses_of(instance).difference(rights.addresses):
-        raise _denial(rights, f"the address {min(others)[:64]!r}" if all(others) else "an instance without an address")
+        raise _denial(authorizer, "an instance without the metadata external-source=kubernetes")
+    if others := _addresses_of(instance).difference(authorizer.addresses):
+        raise _denial(
+            authorizer, f"the address {min(others)[:64]!r}" if all(others) else "an instance without an address"
+        )
 
 
-def require_no_destination(rights: AclAuthorizer, entry: ConfigEntry | None) -> None:
+def require_no_destination(authorizer: AclAuthorizer, entry: ConfigEntry | None) -> None:
     """Raise PermissionDenied if the caller's token has `Addresses`, and a service-defaults entry claims any."""
-    if rights.addresses and entry is not None and entry.kind == "service-defaults" and destination_of(entry):
-        raise _denial(rights, "a Destination")
+    if authorizer.addresses and entry is not None and entry.kind == "service-defaults" and destination_of(entry):
+        raise _denial(authorizer, "a Destination")
 
 
 def moves_pod(instance: Service, old: Service) -> bool:
@@ -45,8 +47,8 @@ def _addresses_of(instance: Service) -> set[str]:
     return {canonical_address(one) or one for one in (instance.address, *tagged)}
 
 
-def _denial(rights: AclAuthorizer, subject: str) -> PermissionDenied:
+def _denial(authorizer: AclAuthorizer, subject: str) -> PermissionDenied:
     return PermissionDenied(
-        f"Permission denied: token with AccessorID '{rights.accessor}' is limited to the addresses "
-        f"{', '.join(rights.addresses)}, and cannot register {subject}"
+        f"Permission denied: token with AccessorID '{authorizer.accessor}' is limited to the addresses "
+        f"{', '.join(authorizer.addresses)}, and cannot register {subject}"
     )

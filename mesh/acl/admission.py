@@ -23,24 +23,24 @@ from mesh.state.screening import result_without_log
 from mesh.state.store import Store
 
 
-def command_to_append(store: Store, rights: AclAuthorizer, command: Command) -> Command | CommandResult:
+def command_to_append(store: Store, authorizer: AclAuthorizer, command: Command) -> Command | CommandResult:
     """Return the command to append to the Raft log for a write that has already been authorized.
 
     The command may be adjusted first: for example, a config entry write can become a check-and-set. If the write must
     not enter the log, for example because it is rejected in advance, return the result for the caller (a CommandResult)
     instead of a command.
     """
-    if isinstance(command, Transaction) and rights is not ALLOW_ALL:
-        operations = with_hidden_keys_optional(rights, command.operations)
+    if isinstance(command, Transaction) and authorizer is not ALLOW_ALL:
+        operations = with_hidden_keys_optional(authorizer, command.operations)
         command = command if operations is command.operations else Transaction(operations)
-    if isinstance(command, RestoreEnd) and rights.accessor and store.formats >= Level.ONE_SET_OF_DEFAULTS:
-        command = replace(command, operator=rights.accessor)
-    command = _with_gateways_authorized(rights, command)
+    if isinstance(command, RestoreEnd) and authorizer.accessor and store.formats >= Level.ONE_SET_OF_DEFAULTS:
+        command = replace(command, operator=authorizer.accessor)
+    command = _with_gateways_authorized(authorizer, command)
     result = result_without_log(store, command)
     if result is not None:
         return result
     return (
-        _as_check_and_set(store, rights, command)
+        _as_check_and_set(store, authorizer, command)
         if isinstance(command, ConfigEntrySet | ConfigEntryDelete)
         else command
     )

@@ -101,11 +101,11 @@ agent_authorizer = lru_cache(maxsize=_AGENTS_CACHED)(AgentAuthorizer)
 unenforced_agent_authorizer = lru_cache(maxsize=_AGENTS_CACHED)(UnenforcedAgentAuthorizer)
 
 
-def is_agent_of(rights: AclAuthorizer, node: str) -> bool:
+def is_agent_of(authorizer: AclAuthorizer, node: str) -> bool:
     """Return whether the caller is the agent of `node`."""
-    return isinstance(rights, AgentAuthorizer) and rights.is_of(node)
+    return isinstance(authorizer, AgentAuthorizer) and authorizer.is_of(node)
 
 
-def may_be_server(rights: AclAuthorizer) -> bool:
+def may_be_server(authorizer: AclAuthorizer) -> bool:
     """Return whether the caller could be a server, that is, an agent whose permissions are not tied to one node."""
-    return isinstance(rights, AgentAuthorizer) and rights.node == ANY_NODE
+    return isinstance(authorizer, AgentAuthorizer) and authorizer.node == ANY_NODE

@@ -5,10 +5,10 @@ from mesh.acl.authorizer import AclAuthorizer
 from mesh.model.change import Change
 
 
-def may_see(rights: AclAuthorizer, change: Change) -> bool:
+def may_see(authorizer: AclAuthorizer, change: Change) -> bool:
     """Return whether the caller may read the service, node and config entry that the change refers to."""
-    if change.service and not rights.allows("service", "read", change.service):
+    if change.service and not authorizer.allows("service", "read", change.service):
         return False
-    if change.node and not rights.allows("node", "read", change.node):
+    if change.node and not authorizer.allows("node", "read", change.node):
         return False
-    return not change.entry[0] or entries.may_read(rights, *change.entry)
+    return not change.entry[0] or entries.may_read(authorizer, *change.entry)

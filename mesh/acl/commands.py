@@ -86,9 +86,9 @@ from mesh.state.store import Store
 from mesh.state.watch import connect_key, service_key
 
 
-def require_write(store: Store, rights: AclAuthorizer, command: object) -> None:
+def require_write(store: Store, authorizer: AclAuthorizer, command: object) -> None:
     """Raise PermissionDenied unless the caller may apply the command to the current state."""
-    _RULES[type(command)](store, rights, command)
+    _RULES[type(command)](store, authorizer, command)
 
 
 def writer_of(command: object) -> Literal["leader", "server", "caller"]:
@@ -102,7 +102,7 @@ def writer_of(command: object) -> Literal["leader", "server", "caller"]:
 
 
 def denied_operations(
-    store: Store, rights: AclAuthorizer, operations: tuple[Operation, ...]
+    store: Store, authorizer: AclAuthorizer, operations: tuple[Operation, ...]
 ) -> tuple[OperationError, ...]:
     """Return an error for each operation of a transaction that the caller is not authorized to run.
 
@@ -112,10 +112,10 @@ def denied_operations(
     denied = []
     for position, operation in enumerate(operations):
         try:
-            _require_operation(store, rights, operation)
+            _require_operation(store, authorizer, operation)
         except PermissionDenied as error:
             denied.append(OperationError(position, str(error), code=error.code))
-    return tuple(denied or unseen_rows(store, rights, operations))
+    return tuple(denied or unseen_rows(store, authorizer, operations))
 
 
 # -- the catalog
@@ -263,11 +263,11 @@ def _session_ended(store: Store, authorizer: AclAuthorizer, command: SessionDest
     require_session(store, authorizer, command.session_id)
 
 
-def require_session(store: Store, rights: AclAuthorizer, session_id: str) -> None:
+def require_session(store: Store, authorizer: AclAuthorizer, session_id: str) -> None:
     """Raise PermissionDenied unless the caller may renew or destroy the session. Do nothing if it does not exist."""
     session = store.sessions.rows.get(session_id)
     if session is not None:
-        rights.require("session", "write", session.node)
+        authorizer.require("session", "write", session.node)
 
 
 def _entry_set(store: Store, authorizer: AclAuthorizer, command: ConfigEntrySet) -> None:
@@ -337,21 +337,21 @@ def _require_query(store: Store, authorizer: AclAuthorizer, query: PreparedQuery
 # -- the cluster
 
 
-def require_identity(store: Store, rights: AclAuthorizer, identity: SpiffeId) -> None:
+def require_identity(store: Store, authorizer: AclAuthorizer, identity: SpiffeId) -> None:
     """Raise PermissionDenied unless the caller may obtain a certificate for the SPIFFE identity.
 
     An agent may obtain certificates for all services that are registered on its node.
     """
     match identity.path:
         case ("agent", "client", "dc", _, "id", node):
-            rights.require("node", "write", node)
+            authorizer.require("node", "write", node)
         case ("agent", "server", *_):
-            rights.require("acl", "write")
+            authorizer.require("acl", "write")
         case (*_, "svc", service):
-            if not (isinstance(rights, AgentAuthorizer) and _has_service(store, rights, service)):
-                rights.require("service", "write", service)
+            if not (isinstance(authorizer, AgentAuthorizer) and _has_service(store, authorizer, service)):
+                authorizer.require("service", "write", service)
         case _:
-            rights.require("mesh", "write")  # gateways
+            authorizer.require("mesh", "write")  # gateways
 
 
 def _has_service(store: Store, authorizer: AgentAuthorizer, service: str) -> bool:
@@ -378,13 +378,13 @@ def _require_server(_: Store, authorizer: AclAuthorizer, command: object) -> Non
         raise PermissionDenied(f"Permission denied: only servers may send the command {type(command).__name__}")
 
 
-def _require_leader(store: Store, rights: AclAuthorizer, command: object) -> None:
+def _require_leader(store: Store, authorizer: AclAuthorizer, command: object) -> None:
     """Raise PermissionDenied unless a server sent the command, which only the Raft leader may issue.
 
     The check is the same as for other server commands. It is a separate function so that `writer_of` can recognize
     leader-only commands, which must never be accepted over RPC.
     """
-    _require_server(store, rights, command)
+    _require_server(store, authorizer, command)
 
 
 # -- transactions

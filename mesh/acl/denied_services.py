@@ -33,18 +33,18 @@ class TokenOwner(msgspec.Struct, frozen=True, kw_only=True):
     services: tuple[str, ...]
 
 
-def owner_of(rights: AclAuthorizer, registered: Iterable[str]) -> TokenOwner | None:
+def owner_of(authorizer: AclAuthorizer, registered: Iterable[str]) -> TokenOwner | None:
     """Return the one service that a token names, or else those that it has `registered` on this host.
 
     The tokens of hosts, users and operators belong to no service.
     """
-    if not rights.accessor or rights.host or rights.user or rights.allows("acl", "write"):
+    if not authorizer.accessor or authorizer.host or authorizer.user or authorizer.allows("acl", "write"):
         return None
-    names = {name for name in rights.written_services() if "/" not in name and not name.endswith(SIDECAR_SUFFIX)}
+    names = {name for name in authorizer.written_services() if "/" not in name and not name.endswith(SIDECAR_SUFFIX)}
     if len(names) != 1:
-        names = {fold(name) for name in registered if rights.allows("service", "write", name)}
+        names = {fold(name) for name in registered if authorizer.allows("service", "write", name)}
     services = tuple(sorted(names)[:SERVICES_OF_TOKEN_MAX])
-    return TokenOwner(accessor=rights.accessor, services=services) if services else None
+    return TokenOwner(accessor=authorizer.accessor, services=services) if services else None
 
 
 class _Series:

@@ -42,40 +42,40 @@ ROUTING_KINDS: Final = ("service-resolver", "service-router", "service-splitter"
 _WRITTEN_BY_SERVICES: Final = ("service-defaults", *ROUTING_KINDS)
 
 
-def may_read(rights: AclAuthorizer, kind: str, name: str) -> bool:
+def may_read(authorizer: AclAuthorizer, kind: str, name: str) -> bool:
     """Return whether the caller may read the config entry with this kind and name. The entry need not exist."""
     match _READ.get("proxy-defaults" if kind in GENERAL_KINDS else kind, "mesh"):
         case "service":
-            return rights.allows("service", "read", name)
+            return authorizer.allows("service", "read", name)
         case "intention":
-            return rights.allows("intention", "read", name)
+            return authorizer.allows("intention", "read", name)
         case "any service":
-            return rights.allows_any("service", "write") or rights.allows("mesh", "read")
+            return authorizer.allows_any("service", "write") or authorizer.allows("mesh", "read")
         case "mesh":
-            return rights.allows("mesh", "read")
+            return authorizer.allows("mesh", "read")
     return True
 
 
-def require_read(rights: AclAuthorizer, kind: str, name: str) -> None:
+def require_read(authorizer: AclAuthorizer, kind: str, name: str) -> None:
     """Raise PermissionDenied unless the caller may read the config entry."""
-    if not may_read(rights, kind, name):
+    if not may_read(authorizer, kind, name):
         by = _READ.get(kind, "mesh")
-        raise rights.denial(
+        raise authorizer.denial(
             "service" if by == "service" else "intention" if by == "intention" else "mesh", "read", name
         )
 
 
-def require_write(rights: AclAuthorizer, kind: str, name: str, entry: ConfigEntry | None) -> None:
+def require_write(authorizer: AclAuthorizer, kind: str, name: str, entry: ConfigEntry | None) -> None:
     """Raise PermissionDenied unless the caller may write the config entry, or delete it if `entry` is None."""
     if kind == SERVICE_INTENTIONS:
-        rights.require("intention", "write", name)
+        authorizer.require("intention", "write", name)
     elif kind in _WRITTEN_BY_SERVICES:
-        rights.require("service", "write", name)
-        require_no_destination(rights, entry)
+        authorizer.require("service", "write", name)
+        require_no_destination(authorizer, entry)
         for service in () if entry is None or kind == "service-defaults" else services_named_in(entry.body):
-            rights.require("service", "read", service)
+            authorizer.require("service", "read", service)
     else:
-        rights.require("mesh", "write")
+        authorizer.require("mesh", "write")
 
 
 def governed_destination(kind: str, name: str) -> str | None:
@@ -89,7 +89,7 @@ def governed_destination(kind: str, name: str) -> str | None:
 
 
 def require_intentions_kept(
-    stored: ConfigTable, rights: AclAuthorizer, kind: str, name: str, entry: ConfigEntry | None
+    stored: ConfigTable, authorizer: AclAuthorizer, kind: str, name: str, entry: ConfigEntry | None
 ) -> None:
     """Raise PermissionDenied if a config entry write could weaken intentions and the caller lacks intention:write.
 
@@ -98,7 +98,7 @@ def require_intentions_kept(
     """
     if kind == CLUSTER_DEFAULTS[0]:
         for scope, _ in periods_of(entry).items() - periods_of(stored.get(*CLUSTER_DEFAULTS)).items():
-            require_learning(rights, scope)
+            require_learning(authorizer, scope)
     destination = governed_destination(kind, name)
     if destination is None:
         return
@@ -110,18 +110,18 @@ def require_intentions_kept(
     elif kind == "service-defaults":  # proxy-defaults needs mesh:write, which is enough for these settings
         general = ProxyDefaults.of(stored.get("proxy-defaults", "global"))
         change = _bypass_added(ServiceDefaults.of(old), ServiceDefaults.of(new), general)
-    if change and not rights.allows("intention", "write", destination):
-        denial, separator, remedy = str(rights.denial("intention", "write", destination)).partition(". T")
+    if change and not authorizer.allows("intention", "write", destination):
+        denial, separator, remedy = str(authorizer.denial("intention", "write", destination)).partition(". T")
         raise PermissionDenied(f"{denial}, which is required because this {kind} write {change}{separator}{remedy}")
 
 
-def require_learning(rights: AclAuthorizer, scope: str) -> None:
+def require_learning(authorizer: AclAuthorizer, scope: str) -> None:
     """Raise PermissionDenied unless the caller may write the intentions of every service that can be in a scope."""
     kind, _, name = scope.partition(":")
     if kind == "service":
-        rights.require("intention", "write", name)
-    elif not rights.allows_all("intention", "write"):
-        raise rights.denial("intention", "write", WILDCARD)
+        authorizer.require("intention", "write", name)
+    elif not authorizer.allows_all("intention", "write"):
+        raise authorizer.denial("intention", "write", WILDCARD)
 
 
 def _bypass_added(old: ServiceDefaults, new: ServiceDefaults, general: ProxyDefaults) -> str:

@@ -22,17 +22,17 @@ _ACCOUNT: Final = re.compile(rf"{ACL_PREFIX}(?P<namespace>[^/]+)/sa/(?P<account>
 _ACCOUNTS: Final = re.compile(rf"{ACL_PREFIX}(?P<namespace>[^/]+)(?P<is_whole>/(?:s|sa|sa/.*)?)?")
 
 
-def identity_by_token(rights: AclAuthorizer, service: str) -> ServiceRef:
+def identity_by_token(authorizer: AclAuthorizer, service: str) -> ServiceRef:
     """Return the identity that a token's rules give to a service which declares no namespace."""
     name = fold(service)
 
     def may_declare(namespace: str) -> bool:
-        return rights.allows("service", "write", acl_name(ServiceRef(name, namespace)))
+        return authorizer.allows("service", "write", acl_name(ServiceRef(name, namespace)))
 
     if may_declare(DEFAULT_NAMESPACE):
         return ServiceRef(name)
-    accounts = [found for found in map(_ACCOUNT.fullmatch, rights.written_services()) if found]
-    prefixes = [found for found in map(_ACCOUNTS.fullmatch, rights.written_service_prefixes()) if found]
+    accounts = [found for found in map(_ACCOUNT.fullmatch, authorizer.written_services()) if found]
+    prefixes = [found for found in map(_ACCOUNTS.fullmatch, authorizer.written_service_prefixes()) if found]
     namespaces = {found["namespace"] for found in accounts}
     namespaces.update(found["namespace"] if found["is_whole"] else UNVERIFIED for found in prefixes)
     if len(namespaces) == 1 and not identity_problem(namespace := min(namespaces), ""):
@@ -40,7 +40,7 @@ def identity_by_token(rights: AclAuthorizer, service: str) -> ServiceRef:
             return ServiceRef(name, namespace)
         account = accounts[0]["account"] if len(accounts) == 1 and not prefixes else ""
         # An account with the name of another of the token's services is meant for that service.
-        if account and not rights.allows("service", "write", account) and not identity_problem(namespace, account):
+        if account and not authorizer.allows("service", "write", account) and not identity_problem(namespace, account):
             return ServiceRef(name, namespace, service_account=account)
     return ServiceRef(name, UNVERIFIED if namespaces and DEFAULT_NAMESPACE not in namespaces else "")
 
@@ -87,7 +87,7 @@ def _service_token(table: AclTable, service: str, node: str) -> list[AclToken]:
     return sorted(own, key=lambda token: token.create_index)[-1:]
 
 
-def rights_of(table: AclTable, datacenter: str, token: AclToken) -> AclAuthorizer:
+def authorizer_of(table: AclTable, datacenter: str, token: AclToken) -> AclAuthorizer:
     """Return a token's own permissions, without those that it has from a host."""
     rules = rules_of(token, table, datacenter)
     limited = limited_rules(rules, token.gateway, table.mode.default) if token.gateway else rules
@@ -97,10 +97,10 @@ def rights_of(table: AclTable, datacenter: str, token: AclToken) -> AclAuthorize
 def _identity(table: AclTable, datacenter: str, token: AclToken, host: AclOwner, service: str) -> ServiceRef:
     if token.host is not None:
         return identity_by_host(host, service)
-    rights = rights_of(table, datacenter, token)
-    if not rights.allows("service", "write", service):
+    authorizer = authorizer_of(table, datacenter, token)
+    if not authorizer.allows("service", "write", service):
         return identity_by_host(host, service)
-    identity = identity_by_token(rights, service)
+    identity = identity_by_token(authorizer, service)
     is_of_host = token.gateway is not None and token.gateway.is_of_host and not token.gateway.service_account
     if is_of_host and identity_by_host(host, service).namespace:
         return ServiceRef(service, UNVERIFIED)  # the host has left its namespace out of the token

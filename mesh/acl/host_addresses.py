@@ -31,18 +31,20 @@ from mesh.rules.traffic.entries.defaults import ProxyDefaults, ServiceDefaults
 from mesh.state.store import Store
 
 
-def require_host_instance(store: Store, rights: AclAuthorizer, node: str, new: Service, old: Service | None) -> None:
+def require_host_instance(
+    store: Store, authorizer: AclAuthorizer, node: str, new: Service, old: Service | None
+) -> None:
     """Raise PermissionDenied if a host registers an instance on another node, or adds a claim to an address."""
-    if host := _host_of(store, rights):
+    if host := _host_of(store, authorizer):
         _require_operator(
-            rights, host, added_claim(store, node, new, old) if host == fold(node) else f"the node {node}"
+            authorizer, host, added_claim(store, node, new, old) if host == fold(node) else f"the node {node}"
         )
 
 
-def require_host_node(store: Store, rights: AclAuthorizer, node: Node) -> None:
+def require_host_node(store: Store, authorizer: AclAuthorizer, node: Node) -> None:
     """Raise PermissionDenied if a host or its agent sets the address of a node that callers dial directly."""
-    is_host = (is_agent_of(rights, node.node) and not may_be_server(rights)) or _host_of(store, rights)
-    if is_host and _moves_dialed_host(store, node) and not rights.allows("mesh", "write"):
+    is_host = (is_agent_of(authorizer, node.node) and not may_be_server(authorizer)) or _host_of(store, authorizer)
+    if is_host and _moves_dialed_host(store, node) and not authorizer.allows("mesh", "write"):
         raise PermissionDenied(
             f"Permission denied: callers dial {node.node} directly, so only the leader sets its address, from gossip. "
             f"If {node.address[:64]} is its advertise_addr and this error stays, see the leader's log"
@@ -84,15 +86,15 @@ def _has_dialed_sidecar(store: Store, node: str) -> bool:
     return _is_direct_by_default(store, (one.destination_service_name for one in proxies))
 
 
-def require_host_entry(store: Store, rights: AclAuthorizer, entry: ConfigEntry | None) -> None:
+def require_host_entry(store: Store, authorizer: AclAuthorizer, entry: ConfigEntry | None) -> None:
     """Raise PermissionDenied if a host adds a claim to an address in a service-defaults entry."""
-    if entry is None or entry.kind != "service-defaults" or not (host := _host_of(store, rights)):
+    if entry is None or entry.kind != "service-defaults" or not (host := _host_of(store, authorizer)):
         return
     old = store.config.get(entry.kind, entry.name)
     if destination_of(entry) not in (None, destination_of(old)):
-        _require_operator(rights, host, "a Destination")
+        _require_operator(authorizer, host, "a Destination")
     if _dials_directly(entry) and not _dials_directly(old):
-        _require_operator(rights, host, "DialedDirectly")
+        _require_operator(authorizer, host, "DialedDirectly")
 
 
 def changes_claims(store: Store, node: str, new: Service, old: Service) -> bool:
@@ -142,15 +144,15 @@ def _dials_directly(entry: ConfigEntry | None) -> bool:
     return entry is not None and ServiceDefaults.of(entry).transparent_proxy.dialed_directly
 
 
-def _host_of(store: Store, rights: AclAuthorizer) -> str:
+def _host_of(store: Store, authorizer: AclAuthorizer) -> str:
     """Return the folded name of the host whose own token the caller has, or that has created the token, or ""."""
-    token = store.acl.rows.get(("token", rights.actual.accessor))
+    token = store.acl.rows.get(("token", authorizer.actual.accessor))
     scope = token.gateway if isinstance(token, AclToken) else None
-    return fold(scope.node) if scope is not None and scope.is_of_host else rights.actual.host
+    return fold(scope.node) if scope is not None and scope.is_of_host else authorizer.actual.host
 
 
-def _require_operator(rights: AclAuthorizer, host: str, subject: str) -> None:
-    if subject and not rights.allows("mesh", "write"):
+def _require_operator(authorizer: AclAuthorizer, host: str, subject: str) -> None:
+    if subject and not authorizer.allows("mesh", "write"):
         raise PermissionDenied(
             f"Permission denied: a token of the host {host} cannot use {subject}, because that could divert other "
             "services' calls. Use a token from `mesh acl token create -service-identity NAME`"

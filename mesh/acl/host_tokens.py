@@ -33,9 +33,9 @@ def host_rules(node: str) -> tuple[Rule, ...]:
     )
 
 
-def is_host(rights: AclAuthorizer, node: str) -> bool:
+def is_host(authorizer: AclAuthorizer, node: str) -> bool:
     """Return whether the caller has the token of the host `node`."""
-    return rights.actual.host == fold(node) != ""
+    return authorizer.actual.host == fold(node) != ""
 
 
 def is_pod(node: str) -> bool:

@@ -9,11 +9,11 @@ from mesh.model.security.workload_identity import ACL_PREFIX, UNVERIFIED, acl_na
 from mesh.names import ServiceRef
 
 
-def require_namespace(rights: AclAuthorizer, workload: ServiceRef) -> None:
+def require_namespace(authorizer: AclAuthorizer, workload: ServiceRef) -> None:
     """Raise PermissionDenied unless the caller may use the workload's namespace and service account."""
     if workload.namespace in ("", UNVERIFIED):
         return
-    rights.require("service", "write", acl_name(workload))
-    if workload.service_account and rights.actual.allows("service", "write", ACL_PREFIX):
+    authorizer.require("service", "write", acl_name(workload))
+    if workload.service_account and authorizer.actual.allows("service", "write", ACL_PREFIX):
         # A rule for all services, with an exception for `billing`, must not give the principal of `billing`.
-        rights.require("service", "write", workload.service_account)
+        authorizer.require("service", "write", workload.service_account)

@@ -141,12 +141,12 @@ def owner_rules(row: AclOwner) -> Iterator[Rule]:
         yield from (Rule("service", one, is_prefix=False, level="write") for one in names)
 
 
-def has_site_permission(rights: AclAuthorizer, kind: str, name: str) -> bool:
+def has_site_permission(authorizer: AclAuthorizer, kind: str, name: str) -> bool:
     """Return whether the caller owns a `host` name or a `gateway`, or was `granted` a host name.
 
     A rule for all services does not count: it has never allowed writing a Gateway or a Secret.
     """
-    actual = rights.actual
+    actual = authorizer.actual
     is_general = actual.allows("service", "write", _SITE_ACL_PREFIX)
     return not is_general and actual.allows("service", "write", f"{_SITE_ACL_PREFIX}{kind}/{name}")
 

@@ -85,22 +85,22 @@ ONLY_SECRETS_HIDDEN: Final = (GetPreparedQuery, ListAcl, ResolvePreparedQuery)
 """The query types for which a changed result is not reported as filtered by ACLs."""
 
 
-def require_read(rights: AclAuthorizer, query: ReadQuery[object]) -> None:
+def require_read(authorizer: AclAuthorizer, query: ReadQuery[object]) -> None:
     """Raise PermissionDenied if the caller may not run the query at all. Only the query's arguments are checked."""
     require = _QUERY_CHECKS.get(type(query))
     if require is not None:
-        require(rights, query)
+        require(authorizer, query)
 
 
 def filter_result[QueryResultT](
-    store: Store, rights: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT
+    store: Store, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], value: QueryResultT
 ) -> QueryResultT:
     """Return `value`, the result of `query`, without the data that the caller may not read.
 
     If nothing is hidden, return `value` itself. Raise PermissionDenied for a single intention or prepared query that
     the caller may not read.
     """
-    return cast(QueryResultT, _SEEN[type(query)](store, rights, query, value))
+    return cast(QueryResultT, _SEEN[type(query)](store, authorizer, query, value))
 
 
 def _keep_visible[RowT](rows: tuple[RowT, ...], is_seen: Callable[[RowT], bool]) -> tuple[RowT, ...]:
@@ -137,8 +137,8 @@ def _filter_nodes(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[N
     return _keep_visible(rows, lambda node: _may_read_node(authorizer, node))
 
 
-def _filter_services(_: Store, rights: AclAuthorizer, __: object, tags: dict[str, tuple[str, ...]]) -> object:
-    kept = {name: found for name, found in tags.items() if rights.allows("service", "read", name)}
+def _filter_services(_: Store, authorizer: AclAuthorizer, __: object, tags: dict[str, tuple[str, ...]]) -> object:
+    kept = {name: found for name, found in tags.items() if authorizer.allows("service", "read", name)}
     return tags if len(kept) == len(tags) else kept
 
 
@@ -240,9 +240,9 @@ def _authorize_key(authorizer: AclAuthorizer, query: GetKv) -> None:
     authorizer.require("key", "read", query.key)
 
 
-def may_read_tree(rights: AclAuthorizer, prefix: str) -> bool:
+def may_read_tree(authorizer: AclAuthorizer, prefix: str) -> bool:
     """Return whether the keys under a prefix need no check each. In ACL `warn` mode, every check must be recorded."""
-    return rights.actual is rights and rights.reads_tree(prefix)
+    return authorizer.actual is authorizer and authorizer.reads_tree(prefix)
 
 
 def _filter_keys(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[KvEntry | Lock, ...]) -> object:
@@ -271,14 +271,14 @@ def _filter_sessions(_: Store, authorizer: AclAuthorizer, __: object, rows: tupl
     return _keep_visible(rows, lambda row: authorizer.allows("session", "read", row.node))
 
 
-def filter_transaction_result(rights: AclAuthorizer, answer: TransactionAnswer) -> TransactionAnswer:
+def filter_transaction_result(authorizer: AclAuthorizer, answer: TransactionAnswer) -> TransactionAnswer:
     """Return a transaction's response without the keys, nodes, services and checks that the caller may not read."""
 
     def shown(row: ResultRow) -> ResultRow:
-        check = row.check and shown_check(rights, row.check)
+        check = row.check and shown_check(authorizer, row.check)
         return row if check is row.check else replace(row, check=check)
 
-    rows = _redact_each(_keep_visible(answer.rows, lambda row: may_read_row(rights, row)), shown)
+    rows = _redact_each(_keep_visible(answer.rows, lambda row: may_read_row(authorizer, row)), shown)
     return answer if rows is answer.rows else TransactionAnswer(rows, answer.errors)
 
 
@@ -321,8 +321,8 @@ def _authorize_entry(authorizer: AclAuthorizer, query: GetConfigEntry) -> None:
     entries.require_read(authorizer, query.kind, query.name)
 
 
-def _filter_entries(_: Store, rights: AclAuthorizer, __: object, rows: tuple[ConfigEntry, ...]) -> object:
-    return _keep_visible(rows, lambda row: entries.may_read(rights, row.kind, row.name))
+def _filter_entries(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[ConfigEntry, ...]) -> object:
+    return _keep_visible(rows, lambda row: entries.may_read(authorizer, row.kind, row.name))
 
 
 # -- prepared queries
@@ -396,19 +396,19 @@ def _remote_clusters(_: Store, authorizer: AclAuthorizer, __: object, rows: tupl
     return _keep_visible(rows, lambda row: not row.origin.peer or authorizer.allows("mesh", "read"))
 
 
-def may_read_peers(rights: AclAuthorizer) -> bool:
+def may_read_peers(authorizer: AclAuthorizer) -> bool:
     """Return whether the caller may discover the services of peers, whose names the local rules do not describe.
 
     As in Consul, that takes service:write on any service, or service:read and node:read on all.
     """
-    if rights.actual.allows_any("service", "write"):  # `warn` mode must not suggest this permission
+    if authorizer.actual.allows_any("service", "write"):  # `warn` mode must not suggest this permission
         return True
-    return rights.allows_all("service", "read") and rights.allows_all("node", "read")
+    return authorizer.allows_all("service", "read") and authorizer.allows_all("node", "read")
 
 
-def hides_peer(rights: AclAuthorizer, query: ReadQuery[object]) -> bool:
+def hides_peer(authorizer: AclAuthorizer, query: ReadQuery[object]) -> bool:
     """Return whether the query's whole result is hidden. That is reported even for an empty one, to reveal nothing."""
-    return isinstance(query, ReadPeer) and not may_read_peers(rights)
+    return isinstance(query, ReadPeer) and not may_read_peers(authorizer)
 
 
 def _filter_peer(_: Store, authorizer: AclAuthorizer, read: ReadPeer, value: object) -> object:

@@ -20,7 +20,7 @@ def redact_secrets(row: AclRow) -> AclRow:
     return row
 
 
-def shown_check(rights: AclAuthorizer, check: Check) -> Check:
+def shown_check(authorizer: AclAuthorizer, check: Check) -> Check:
     """Return the health check with the header values, body and URL's credentials in its definition redacted.
 
     Nothing is redacted for a caller that may write the check's node or service, such as an external monitor. If nothing
@@ -31,9 +31,9 @@ def shown_check(rights: AclAuthorizer, check: Check) -> Check:
         definition.header or definition.body or shown_url(definition.http) != definition.http
     ):
         return check
-    if rights.allows("node", "write", check.node):
+    if authorizer.allows("node", "write", check.node):
         return check
-    if check.service_id and rights.allows("service", "write", check.service_name):
+    if check.service_id and authorizer.allows("service", "write", check.service_name):
         return check
     url = shown_url(definition.http)
     shown = replace(

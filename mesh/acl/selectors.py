@@ -40,20 +40,22 @@ def without_selectors(query: ReadQuery[object]) -> ReadQuery[object] | None:
     return None
 
 
-def selects_by_hidden_nodes(rights: AclAuthorizer, query: object) -> bool:
+def selects_by_hidden_nodes(authorizer: AclAuthorizer, query: object) -> bool:
     """Return whether the query filters services by node metadata and the caller lacks node:read on some nodes."""
-    return isinstance(query, ListServices) and bool(query.node_meta) and not rights.allows_all("node", "read")
+    return isinstance(query, ListServices) and bool(query.node_meta) and not authorizer.allows_all("node", "read")
 
 
-def services_on_visible_nodes(store: Store, rights: AclAuthorizer, query: ListServices) -> dict[str, tuple[str, ...]]:
+def services_on_visible_nodes(
+    store: Store, authorizer: AclAuthorizer, query: ListServices
+) -> dict[str, tuple[str, ...]]:
     """List the services and their tags, using only the nodes that the caller may read."""
-    return run_to_end(services_on_visible_nodes_in_steps(store, rights, query))
+    return run_to_end(services_on_visible_nodes_in_steps(store, authorizer, query))
 
 
 def services_on_visible_nodes_in_steps(
-    store: Store, rights: AclAuthorizer, query: ListServices
+    store: Store, authorizer: AclAuthorizer, query: ListServices
 ) -> Sliced[dict[str, tuple[str, ...]]]:
     """Compute `services_on_visible_nodes` in steps."""
     return store.catalog.tags_on(
-        lambda node: has_meta(node, query.node_meta) and rights.allows("node", "read", node.node)
+        lambda node: has_meta(node, query.node_meta) and authorizer.allows("node", "read", node.node)
     )

@@ -26,13 +26,13 @@ from mesh.state.scans import GROUP_ROWS_MAX, SCANS, OfService
 from mesh.state.store import Store
 
 
-def is_large(store: Store, rights: AclAuthorizer, query: ReadQuery[object], value: object) -> bool:
+def is_large(store: Store, authorizer: AclAuthorizer, query: ReadQuery[object], value: object) -> bool:
     """Return whether filtering `value`, the result of `query`, takes longer than one step."""
     if isinstance(query, OfService):
         assert isinstance(value, tuple)
         return len(value) > GROUP_ROWS_MAX or queries.is_large(store, query)
     if isinstance(query, GetCatalogSummary):
-        return _hides_nodes(rights) and queries.is_large(store, ListNodeHealth())
+        return _hides_nodes(authorizer) and queries.is_large(store, ListNodeHealth())
     if isinstance(value, tuple) and not fits_one_step(value):
         return True
     return type(query) in SCANS and queries.is_large(store, query)  # the filter may run a wider query
@@ -43,28 +43,28 @@ def _hides_nodes(authorizer: AclAuthorizer) -> bool:
 
 
 def filter_result(
-    store: Store, rights: AclAuthorizer, query: ReadQuery[object], value: object
+    store: Store, authorizer: AclAuthorizer, query: ReadQuery[object], value: object
 ) -> Sliced[tuple[Any, bool]]:
     """Return the part of `value` that the caller may read, and whether to report that ACLs removed results.
 
     If the filter needs a wider query, the result can be newer than `value`, but it still belongs to one state.
     """
-    if isinstance(query, ListKv | ListKvKeys) and results.may_read_tree(rights, query.prefix):
+    if isinstance(query, ListKv | ListKvKeys) and results.may_read_tree(authorizer, query.prefix):
         return value, False
     if isinstance(query, ReadPeer):
-        return results.filter_result(store, rights, query, value), results.hides_peer(rights, query)
+        return results.filter_result(store, authorizer, query, value), results.hides_peer(authorizer, query)
     if isinstance(query, ListKvKeys) and query.separator:
-        return (yield from _folders(store, rights, query))
-    if isinstance(query, GetCatalogSummary) and _hides_nodes(rights):
-        nodes, _ = yield from _run(store, rights, ListNodeHealth())
+        return (yield from _folders(store, authorizer, query))
+    if isinstance(query, GetCatalogSummary) and _hides_nodes(authorizer):
+        nodes, _ = yield from _run(store, authorizer, ListNodeHealth())
         return (yield from catalog_summary_in_steps(nodes)), True
-    if isinstance(query, ListServices) and selectors.selects_by_hidden_nodes(rights, query):
-        value = yield from selectors.services_on_visible_nodes_in_steps(store, rights, query)
-    kept = yield from _visible(store, rights, query, value)
+    if isinstance(query, ListServices) and selectors.selects_by_hidden_nodes(authorizer, query):
+        value = yield from selectors.services_on_visible_nodes_in_steps(store, authorizer, query)
+    kept = yield from _visible(store, authorizer, query, value)
     whole = selectors.without_selectors(query)
-    if whole is None or isinstance(rights, Recording):
+    if whole is None or isinstance(authorizer, Recording):
         return kept, kept is not value and not isinstance(query, results.ONLY_SECRETS_HIDDEN)
-    _, is_less = yield from _run(store, rights, whole)
+    _, is_less = yield from _run(store, authorizer, whole)
     return kept, is_less
 
 

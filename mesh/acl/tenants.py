@@ -50,15 +50,15 @@ UNLIMITED: Final = Grant(writes_all=True, owners=frozenset((AGENT,)), reads_all=
 class Tenant(msgspec.Struct, frozen=True):
     """A registration on this host: a service with its checks, or one separately registered check (`is_check`).
 
-    `token` is the secret of the ACL token that made the registration. `rights` holds that token's permissions at the
-    time of registration, and is None after the agent restarts. `reserved` is set only by `Tenants.reserve`.
+    `token` is the secret of the ACL token that made the registration. `authorizer` holds that token's permissions at
+    the time of registration, and is None after the agent restarts. `reserved` is set only by `Tenants.reserve`.
     """
 
     service: Service
     checks: tuple[CheckDefinition, ...] = ()
     grant: Grant = Grant()
     token: str = ""
-    rights: AclAuthorizer | None = None
+    authorizer: AclAuthorizer | None = None
     is_check: bool = False
     reserved: tuple[PortUse, ...] = ()
 
@@ -259,7 +259,7 @@ class Tenants:
 
     # -- registration
 
-    def require_service(self, service_id: str, rights: AclAuthorizer) -> None:
+    def require_service(self, service_id: str, authorizer: AclAuthorizer) -> None:
         """Raise PermissionDenied unless the caller may change the local service with this ID, or its checks.
 
         An empty `service_id` stands for the node's own checks, which need node:write. An unknown ID needs no
@@ -267,11 +267,11 @@ class Tenants:
         """
         tenant = self._tenants.get(fold(service_id))
         if tenant is not None:
-            rights.require("service", "write", authorized_name(tenant.service))
+            authorizer.require("service", "write", authorized_name(tenant.service))
         elif not service_id:
-            rights.require("node", "write", self._node)
+            authorizer.require("node", "write", self._node)
 
-    def require_names(self, service: Service, rights: AclAuthorizer) -> None:
+    def require_names(self, service: Service, authorizer: AclAuthorizer) -> None:
         """Raise PermissionDenied unless the caller has service:write on the service and, for a proxy, its destination.
 
         If the registration replaces one with the same ID, the same permissions are required for the old one.
@@ -280,11 +280,11 @@ class Tenants:
         for written in (service,) if former is None else (service, former.service):
             destination = written.proxy.destination_service_name if written.proxy else ""
             for name in filter(None, (authorized_name(written), destination)):
-                rights.require("service", "write", name)
+                authorizer.require("service", "write", name)
         if is_server_service(name_of(service)):  # as in the catalog
-            rights.require("operator", "write")
+            authorizer.require("operator", "write")
 
-    def authorize(self, parts: Sequence[Tenant], rights: AclAuthorizer) -> Authorized:
+    def authorize(self, parts: Sequence[Tenant], authorizer: AclAuthorizer) -> Authorized:
         """Authorize a new registration against the others on this host, and return the permissions to store with it.
 
         `parts` holds the services that are registered together. Raise PermissionDenied if the caller may not write
@@ -294,8 +294,8 @@ class Tenants:
         """
         for part in parts:
             if not part.is_check:
-                self.require_names(part.service, rights)
-        actual = rights.actual
+                self.require_names(part.service, authorizer)
+        actual = authorizer.actual
         grant = Grant(
             writes_all=actual.allows_all("service", "write"),
             owners=frozenset((AGENT,) if actual.allows("agent", "write", self._node) else ()),
@@ -312,7 +312,7 @@ class Tenants:
             reached = self._reached_services(part, former, planned, agent_only=grant.writes_all)
             for owner, what, is_new, remedy in reached:
                 if is_new:
-                    self._require(rights, owner, what, remedy=remedy)
+                    self._require(authorizer, owner, what, remedy=remedy)
                 if key not in planned:
                     if is_new:
                         widened.setdefault(key, set()).add(owner)
@@ -320,7 +320,7 @@ class Tenants:
                     owners.add(owner)
             for check in part.checks if key in planned else ():
                 if former is None or check not in former.checks:
-                    self._require_alias(check, part.owner, planned, rights)
+                    self._require_alias(check, part.owner, planned, authorizer)
         for key, owner in self._consenting_registrations(parts):
             widened.setdefault(key, set()).add(owner)
         late_ports = set()
@@ -343,16 +343,16 @@ class Tenants:
                     if held.use.is_declared and not held.use.host and held.owner not in (part.owner, AGENT):
                         yield held, is_late
 
-    def authorize_check(self, check: CheckDefinition, service: Service | None, rights: AclAuthorizer) -> Grant:
+    def authorize_check(self, check: CheckDefinition, service: Service | None, authorizer: AclAuthorizer) -> Grant:
         """Authorize a check that is registered on its own, and return the permissions to store with it.
 
         `service` is the service that the check belongs to, or None for a node check. Raise PermissionDenied if the
         caller may not register the check.
         """
         if service is not None:
-            return self.authorize((Tenant(service, (check,), is_check=True),), rights).grant
-        self._require_alias(check, AGENT, {}, rights)
-        return replace(UNLIMITED, reads_all=_reads_all(rights.actual))
+            return self.authorize((Tenant(service, (check,), is_check=True),), authorizer).grant
+        self._require_alias(check, AGENT, {}, authorizer)
+        return replace(UNLIMITED, reads_all=_reads_all(authorizer.actual))
 
     def _widen(self, added: Mapping[str, set[str]]) -> dict[str, Grant]:
         grants = {key: self._tenants[key].grant for key in added}
@@ -371,7 +371,11 @@ class Tenants:
             }
             for key in (met | self._sidecars.get(part.key, set())) - planned.keys():
                 other = self._tenants[key]
-                if other.rights and not self._covers(other, part.owner) and self._allows(other.rights, part.owner):
+                if (
+                    other.authorizer
+                    and not self._covers(other, part.owner)
+                    and self._allows(other.authorizer, part.owner)
+                ):
                     yield key, part.owner
 
     def _reached_services(

@@ -27,35 +27,35 @@ from mesh.state.store import Store
 _EMPTY: Final = Store()  # never written: reading it gives the state's own error for a missing row
 
 
-def may_read_row(rights: AclAuthorizer, row: ResultRow) -> bool:
+def may_read_row(authorizer: AclAuthorizer, row: ResultRow) -> bool:
     """Return whether the caller may read the key, node, service or check in one result of a transaction."""
     if row.kv is not None:
-        return rights.allows("key", "read", row.kv.key)
+        return authorizer.allows("key", "read", row.kv.key)
     if row.node is not None:
-        return rights.allows("node", "read", row.node.node)
+        return authorizer.allows("node", "read", row.node.node)
     if row.service is not None:
-        return rights.allows("service", "read", row.service.service)
+        return authorizer.allows("service", "read", row.service.service)
     check = row.check
-    if check is not None and check.service_id and not rights.allows("service", "read", check.service_name):
+    if check is not None and check.service_id and not authorizer.allows("service", "read", check.service_name):
         return False
-    return check is None or rights.allows("node", "read", check.node)
+    return check is None or authorizer.allows("node", "read", check.node)
 
 
-def with_hidden_keys_optional(rights: AclAuthorizer, operations: tuple[Operation, ...]) -> tuple[Operation, ...]:
+def with_hidden_keys_optional(authorizer: AclAuthorizer, operations: tuple[Operation, ...]) -> tuple[Operation, ...]:
     """Return the operations with `get` changed to `get-or-empty` for each KV key that the caller may not read.
 
     The transaction then succeeds whether or not that key exists. The key is removed from the results later.
     """
     changed = tuple(
         replace(one, verb="get-or-empty")
-        if isinstance(one, KvOperation) and one.verb == "get" and not rights.allows("key", "read", one.key)
+        if isinstance(one, KvOperation) and one.verb == "get" and not authorizer.allows("key", "read", one.key)
         else one
         for one in operations
     )
     return operations if changed == operations else changed
 
 
-def unseen_rows(store: Store, rights: AclAuthorizer, operations: tuple[Operation, ...]) -> Iterator[OperationError]:
+def unseen_rows(store: Store, authorizer: AclAuthorizer, operations: tuple[Operation, ...]) -> Iterator[OperationError]:
     """Yield a "doesn't exist" error for each `get` of a node, service or check that is missing or unreadable.
 
     The error is the same in both cases, so the caller cannot learn whether an object exists without permission.
@@ -68,7 +68,7 @@ def unseen_rows(store: Store, rights: AclAuthorizer, operations: tuple[Operation
                 written.update(keys)
         elif keys and keys[0] not in written:
             rows = transactions.read(store, (operation,)).rows
-            if not rows or not may_read_row(rights, rows[0]):
+            if not rows or not may_read_row(authorizer, rows[0]):
                 yield replace(transactions.read(_EMPTY, (operation,)).errors[0], position=position)
 
 

@@ -52,16 +52,16 @@ class Usage:
         self._names: dict[tuple[str, Resource, Access], int] = {}
         self._recording: dict[AclAuthorizer, Recording] = {}
 
-    def recording(self, rights: AclAuthorizer) -> AclAuthorizer:
+    def recording(self, authorizer: AclAuthorizer) -> AclAuthorizer:
         """Wrap a token's permissions in an authorizer for ACL `warn` mode.
 
         The authorizer records every permission check here, and enforces only permissions on the `acl` resource.
         """
-        found = self._recording.get(rights)
+        found = self._recording.get(authorizer)
         if found is None:
             if len(self._recording) >= NOTES_MAX:
                 self._recording.clear()
-            found = self._recording[rights] = Recording(rights, self)
+            found = self._recording[authorizer] = Recording(authorizer, self)
         return found
 
     def note(

@@ -170,12 +170,12 @@ def _preferred(rows: Sequence[ServiceHealth], failed: Set[str]) -> Sequence[Serv
     return others if any(row.status != "critical" for row in others) else rows
 
 
-def select(query: ReadQuery[object], value: object, rights: AclAuthorizer, failed: Set[str]) -> tuple[object, bool]:
+def select(query: ReadQuery[object], value: object, authorizer: AclAuthorizer, failed: Set[str]) -> tuple[object, bool]:
     """Return a lookup's result from that of its base query, and whether ACLs have hidden a part of the latter."""
     base = base_of(query)
-    results.require_read(rights, query)
-    visible: Any = results.filter_result(_NO_STATE, rights, base, value)
-    is_less = results.hides_peer(rights, base) or (
+    results.require_read(authorizer, query)
+    visible: Any = results.filter_result(_NO_STATE, authorizer, base, value)
+    is_less = results.hides_peer(authorizer, base) or (
         visible is not value and not isinstance(base, results.ONLY_SECRETS_HIDDEN)
     )
     if not isinstance(query, _OF_SERVICE):

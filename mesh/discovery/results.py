@@ -119,18 +119,18 @@ class Result:
         self._selections.clear()
 
     def answer(
-        self, query: ReadQuery[object], rights: AclAuthorizer, host: HostView, min_index: int = 0
+        self, query: ReadQuery[object], authorizer: AclAuthorizer, host: HostView, min_index: int = 0
     ) -> IndexedResult[object]:
         """Return the result of a lookup without a server. `host` must be the same object until it changes."""
         if self._is_restored and self.index < min_index <= self._value_index + _UNWRITTEN_INDEXES_MAX:
             self.index, self._is_altered = min_index, True  # the previous agent crashed before it had stored that index
         if host is not self._host:
             self._update_view(host)
-        key = encode(query), rights
+        key = encode(query), authorizer
         if key not in self._selections:
             if len(self._selections) >= _SELECTIONS_MAX:
                 self._selections.clear()
-            self._selections[key] = lookups.select(query, self._view, rights, self._failed)
+            self._selections[key] = lookups.select(query, self._view, authorizer, self._failed)
         value, is_less = self._selections[key]
         return IndexedResult(value, ReadMeta(self.index, known_leader=False, is_less=is_less))
 

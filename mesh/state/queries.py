@@ -376,7 +376,7 @@ def _intention_default(store: Store, query: GetIntentionDefault) -> Reading[obje
 
 def _acl_mode(store: Store, query: GetAclMode) -> Reading[object]:
     del query
-    return _reading(store.acl.mode, store.acl.rights_index, ACL_PERMISSIONS)
+    return _reading(store.acl.mode, store.acl.permissions_index, ACL_PERMISSIONS)
 
 
 def _mesh_gateways(store: Store, query: ListMeshGateways) -> Reading[object]:

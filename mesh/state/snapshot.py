@@ -182,7 +182,7 @@ def _header(store: Store) -> Header:
         acl=store.acl.index,
         acl_mode=store.acl.mode,
         acl_bootstrap=store.acl.bootstrapped_at,
-        acl_rights=store.acl.rights_index,
+        acl_rights=store.acl.permissions_index,
         acl_told=store.acl.recent.last,
         acl_source=store.acl.source,
         intention_default=store.intention_default,
@@ -479,7 +479,7 @@ class _Builder:
         store.peerings.index = header.peerings
         store.formats, store.restore_id = header.formats, header.restore_id
         store.acl.index, store.acl.mode, store.acl.bootstrapped_at = header.acl, header.acl_mode, header.acl_bootstrap
-        store.acl.rights_index, store.acl.links_index = header.acl_rights, header.acl
+        store.acl.permissions_index, store.acl.links_index = header.acl_rights, header.acl
         store.acl.recent = RecentChanges(header.acl if header.acl_told < 0 else header.acl_told)
         store.acl.source = header.acl_source
         return store

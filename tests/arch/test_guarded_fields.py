@@ -20,14 +20,14 @@ from mesh.rules.gateways.resource_access import TEAM_KINDS, may_manage, require_
 from mesh.rules.resources.document import Document, entry_of
 from mesh.rules.resources.kinds import ALL_KINDS, INGRESS_KINDS, KINDS, MESH_SETTINGS
 from tests.support.resources.field_table import supported_fields
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
 SUSPECT = re.compile(
     r"addr|(?<!ex)(?<!re)port|file|secret|credential|cert|key$|ur[il]$|host|socket|sds|json|endpoint|bind|sni|"
     r"^(http|tcp|udp|grpc|h2ping)$|config$",
     re.IGNORECASE,
 )
-TEAM = rights("service:write:team", "intention:write:team")
+TEAM = authorizer_with("service:write:team", "intention:write:team")
 TLS = "*rafficPolicy.*tls"
 
 # Only the kinds that a token can write without mesh:write need rows. The patterns are those of fnmatch.
@@ -137,7 +137,9 @@ def test_each_field_has_a_rule_and_each_rule_has_a_field():
 
 def test_the_kinds_without_rows_need_mesh_write():
     for kind in (*ALL_KINDS, MESH_SETTINGS):
-        assert kind.name in TEAM_KINDS or not may_manage(rights("service:write:*"), Document(kind.name, "team"))
+        assert kind.name in TEAM_KINDS or not may_manage(
+            authorizer_with("service:write:*"), Document(kind.name, "team")
+        )
 
 
 def with_field(path: str, value: object) -> dict[str, object]:

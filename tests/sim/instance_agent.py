@@ -296,7 +296,7 @@ class Agent:
         with self.core.arriving(workload_id) as sequence:
             yield
             yield  # for the claim of its name
-            update = Enrollment(spec=spec, sequence=sequence, token="", rights=ALLOW_ALL)
+            update = Enrollment(spec=spec, sequence=sequence, token="", authorizer=ALLOW_ALL)
             if self.core.receive_update(workload_id, update, self.now) is Update.CONFIRMATION:
                 return
         yield from self.apply(workload_id)

@@ -126,10 +126,13 @@ class ProjectWorld(World):
     async def enroll(self, host, name, project):
         """Claim a container's name as its agent does. Raises PermissionDenied."""
 
-        async def rights(token):
-            return self.rights(token)
+        async def authorizer(token):
+            return self.authorizer(token)
 
-        api, request = NameOwnersApi(Backend(self), rights, host), SimpleNamespace(rights=self.rights(host), token=host)
+        api, request = (
+            NameOwnersApi(Backend(self), authorizer, host),
+            SimpleNamespace(authorizer=self.authorizer(host), token=host),
+        )
         is_promised = self.promises.may_claim(host, name, project)
         try:
             if project:

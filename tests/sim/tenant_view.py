@@ -156,7 +156,7 @@ class View:
             holders = []
             for holder in _OTHERS:
                 with suppress(PermissionDenied):
-                    require_identity(world.store, world.rights(holder), service_spiffe_id(_DOMAIN, "dc1", name))
+                    require_identity(world.store, world.authorizer(holder), service_spiffe_id(_DOMAIN, "dc1", name))
                     holders.append(holder)
             yield ("identity", name), holders
 
@@ -177,7 +177,7 @@ class View:
             secret, holders = CredentialRef("Secret", f"expose.{host}", "default"), []
             for proxy in map(gateway, GATEWAYS):
                 with suppress(PermissionDenied):
-                    use = key_access.require_key_permission(world.rights("evil"), proxy, secret)
+                    use = key_access.require_key_permission(world.authorizer("evil"), proxy, secret)
                     holders += [proxy.service] * key_access.refers_to(config, compiled, proxy, secret, use)
             yield ("key", host), holders
         routes = {}

@@ -99,7 +99,7 @@ class World:
         self.sites = {}  # the victim's gateways, by host name
         self.exceptions = {}  # the listed exception that covers an observation
 
-    def rights(self, holder):
+    def authorizer(self, holder):
         return agent_authorizer("evil") if holder == "agent" else self._resolver.known(holder)
 
     def commit(self, command):
@@ -113,7 +113,7 @@ class World:
 
     async def learn(self, holder, scope, duration_s):
         call = LearnCall(scope=scope, duration_s=duration_s)
-        self._guard.require_call(self.rights(holder), call)
+        self._guard.require_call(self.authorizer(holder), call)
         upgraded = SimpleNamespace(config=self.store.config, formats=LEVEL)
         await LearningKeeper(upgraded, self._commit_claim, float).learn(call)
 
@@ -123,7 +123,7 @@ class World:
 
     def write(self, holder, command):
         """Send a command through the API. Raises MeshError, as do the other entrances."""
-        if self._guard.refusal(self.rights(holder), command):
+        if self._guard.refusal(self.authorizer(holder), command):
             raise Refused("the transaction has a denied operation")
         self.commit(command)
 
@@ -147,12 +147,12 @@ class World:
         async def read(query, _options):
             return queries.run(self.store, query)
 
-        async def rights(token):
-            return self.rights(token)
+        async def authorizer(token):
+            return self.authorizer(token)
 
         rpc = SimpleNamespace(read=read, on_behalf=lambda token: SimpleNamespace(ask=partial(ask, token)))
-        request = SimpleNamespace(rights=self.rights(holder), token=holder)
-        await NameOwnersApi(rpc, rights, "s1", lambda: "s1")._claim_names(request, names, dry_run=False)
+        request = SimpleNamespace(authorizer=self.authorizer(holder), token=holder)
+        await NameOwnersApi(rpc, authorizer, "s1", lambda: "s1")._claim_names(request, names, dry_run=False)
 
 
 async def _is_current():

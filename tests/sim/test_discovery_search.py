@@ -150,32 +150,34 @@ class World:
         if self.seen:
             self.check(*self.rng.choice(list(self.seen.values()))[:2])
 
-    def check(self, query, rights):
-        key, store = (repr(query), id(rights)), self.fsm.store
+    def check(self, query, authorizer):
+        key, store = (repr(query), id(authorizer)), self.fsm.store
         former = self.seen.get(key)
         if self.is_up:
             reading = queries.run(store, query)
-            value = acl_results.filter_result(store, rights, query, reading.value)
-            self.results.use(query, value, self.now, RIGHTS.index(rights))
+            value = acl_results.filter_result(store, authorizer, query, reading.value)
+            self.results.use(query, value, self.now, RIGHTS.index(authorizer))
             result = self.results.find(query)
             if former and result and reading.index <= result.min_index_for_servers(former[2]):
                 assert outline(value) == former[3], "a blocking query would miss a change"
             index = result.index_for(reading.index) if result else reading.index
         elif self.is_stored(query):
-            answer = self.results.find(query).answer(query, rights, self.host)
+            answer = self.results.find(query).answer(query, authorizer, self.host)
             value, index = answer.value, answer.meta.index
-            assert acl_results.filter_result(store, rights, query, value) is value, "a row is not readable"
-            assert self.results.find(query).answer(query, rights, self.host) == answer, "a blocking query would spin"
+            assert acl_results.filter_result(store, authorizer, query, value) is value, "a row is not readable"
+            assert self.results.find(query).answer(query, authorizer, self.host) == answer, (
+                "a blocking query would spin"
+            )
             if not isinstance(query, ListServices):
-                assert outline(value) == outline(self.expected(query, rights))
+                assert outline(value) == outline(self.expected(query, authorizer))
         else:
             return
         if former:
             assert index >= former[2], "the index went back"
             assert index > former[2] or outline(value) == former[3], "the result changed under the same index"
-        self.seen[key] = query, rights, index, outline(value)
+        self.seen[key] = query, authorizer, index, outline(value)
 
-    def expected(self, query, rights):
+    def expected(self, query, authorizer):
         """Return what a server would respond that had this host's services, and lacked the instances that are gone."""
         fsm = Fsm(Store())
         agent = Check("own", SERF_HEALTH_ID, SERF_HEALTH_NAME, "passing")
@@ -184,8 +186,8 @@ class World:
         for index, command in enumerate(commands, 10):
             fsm.apply(index, COMMAND_CODEC.encode(command))
 
-        def read(query, rights):
-            return acl_results.filter_result(fsm.store, rights, query, queries.run(fsm.store, query).value)
+        def read(query, authorizer):
+            return acl_results.filter_result(fsm.store, authorizer, query, queries.run(fsm.store, query).value)
 
         failed = self.hosts("failed")
         selection = ListServiceHealth(
@@ -194,11 +196,11 @@ class World:
             query.node_meta,
             passing_only=getattr(query, "passing_only", False),
         )
-        has_other = any(row.node.node not in failed and row.status != "critical" for row in read(selection, rights))
+        has_other = any(row.node.node not in failed and row.status != "critical" for row in read(selection, authorizer))
         for index, row in enumerate(read(ListServiceHealth(query.service), ALLOW_ALL), 10 + len(commands)):
             if row.node.node in failed and (has_other or row.status == "critical"):
                 fsm.apply(index, COMMAND_CODEC.encode(Deregister(row.node.node, row.service.service_id)))
-        return read(query, rights)
+        return read(query, authorizer)
 
     def check_limits(self):
         assert sum(result.size_bytes for result in self.results) == self.results._size_bytes

@@ -37,14 +37,16 @@ async def world():
 
 
 def owners_api(world, host):
-    async def rights(token):
-        return world.rights(token)
+    async def authorizer(token):
+        return world.authorizer(token)
 
-    return NameOwnersApi(Backend(world), rights, host)
+    return NameOwnersApi(Backend(world), authorizer, host)
 
 
 def put(world, host, body, query=""):
-    return SimpleNamespace(json=lambda: json.loads(body), params=Params(query), token=host, rights=world.rights(host))
+    return SimpleNamespace(
+        json=lambda: json.loads(body), params=Params(query), token=host, authorizer=world.authorizer(host)
+    )
 
 
 @pytest.mark.parametrize("order", [("shop", "shop-admin"), ("shop-admin", "shop")])

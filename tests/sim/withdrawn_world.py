@@ -100,7 +100,7 @@ class OperatedWorld(World):
         request = ApiRequest(
             sent.method, sent.url.path, params, body=sent.content, captures=match.captures, fields=route.body or ()
         )
-        request.rights = self.rights("operator")
+        request.authorizer = self.authorizer("operator")
         try:
             response = await finish(begin(route.handler, request), request)
         except MeshError as error:

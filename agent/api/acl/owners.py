@@ -66,17 +66,17 @@ class NameOwnersApi(Endpoints):
     def __init__(
         self,
         backend: Datacenter,
-        rights: Callable[[str], Awaitable[AclAuthorizer]],
+        authorizer: Callable[[str], Awaitable[AclAuthorizer]],
         node: str,
         server_token: Callable[[], str] = str,
         contact: ServerContact | None = None,
     ) -> None:
-        """Create the endpoints. `rights` returns a token's permissions as the agent of `node` knows them.
+        """Create the endpoints. `authorizer` returns a token's permissions as the agent of `node` knows them.
 
         `server_token` returns the host's own token if it is a server.
         """
         self._backend = backend
-        self._rights = rights
+        self._authorizer = authorizer
         self._node = node
         self._server_token = server_token
         self._contact = contact or ServerContact()
@@ -91,9 +91,9 @@ class NameOwnersApi(Endpoints):
         nodes: dict[str, list[str]] = {}
         for row in (await self._backend.read(ListAcl("owner"), ReadOptions())).value:
             assert isinstance(row, AclOwner)
-            is_shown = row.node != FORMER and request.rights.allows("node", "read", row.node)
+            is_shown = row.node != FORMER and request.authorizer.allows("node", "read", row.node)
             for name in {*row.claimed, *row.granted}:
-                if request.rights.allows("service", "read", name):
+                if request.authorizer.allows("service", "read", name):
                     nodes.setdefault(name, []).extend((row.node,) if is_shown else ())
         return json_response([OwnedName(Name=name, Nodes=nodes[name]) for name in sorted(nodes)])
 
@@ -112,7 +112,7 @@ class NameOwnersApi(Endpoints):
         targets = {name: tuple(listed.split()) for name, listed in fields.text_map("UpstreamTargets").items()}
         call = ClaimNamesCall(names=names, dry_run=dry_run, projects=fields.text_map("Projects"), upstreams=targets)
         new: tuple[str, ...] = ()
-        if (call.projects or call.upstreams) and request.rights.actual.host:  # a server claims its containers too
+        if (call.projects or call.upstreams) and request.authorizer.actual.host:  # a server claims its containers too
             new = await self._backend.on_behalf(request.token).ask(call)
         new = await self._claim_names(request, names, dry_run=dry_run) or new
         return json_response(ClaimedNames(Claimed=list(new)))
@@ -127,11 +127,11 @@ class NameOwnersApi(Endpoints):
     )
     async def _release(self, request: ApiRequest) -> ApiResponse:
         names = checked_names(Fields(request.json(), ("Names",)).texts("Names"), patterns=False)
-        rights, token = request.rights, request.token
-        if not rights.actual.host:
+        authorizer, token = request.authorizer, request.token
+        if not authorizer.actual.host:
             for name in filter(is_service, names):
-                rights.require("service", "write", name)
-            token = self._server_token() if rights.actual.allows("mesh", "write") else ""
+                authorizer.require("service", "write", name)
+            token = self._server_token() if authorizer.actual.allows("mesh", "write") else ""
         kept = await self._backend.on_behalf(token).ask(ReleaseNamesCall(names=names)) if token else names
         return json_response(KeptNames(Kept=list(kept)))
 
@@ -143,7 +143,7 @@ class NameOwnersApi(Endpoints):
         `recorded` is the project that has last run the name here, or None for a new name. It decides in an outage.
         With an empty `project`, only the host must be able to claim the name.
         """
-        if not request.rights.actual.host:
+        if not request.authorizer.actual.host:
             return
         with ExitStack() as limits:
             if recorded is not None:
@@ -164,35 +164,35 @@ class NameOwnersApi(Endpoints):
 
         A server's token may use any name, but a container's label is not root's decision, so it must claim its own.
         """
-        names, rights = checked_names(names, patterns=False), request.rights
-        if (host := rights.actual.host) and rights.actual.allows("mesh", "write"):
+        names, authorizer = checked_names(names, patterns=False), request.authorizer
+        if (host := authorizer.actual.host) and authorizer.actual.allows("mesh", "write"):
             rows = (await self._backend.read(ListAcl("owner", host), ReadOptions(consistency="stale"))).value
             own = next((row for row in rows if isinstance(row, AclOwner)), AclOwner(node=host))
             for name in names:
                 require_not_lost(own, name)
             if kind == "container" and not owned(own).issuperset(names):
                 await self._backend.on_behalf(request.token).ask(ClaimNamesCall(names=names))
-        if _owns(rights, names):
-            return rights
+        if _owns(authorizer, names):
+            return authorizer
         await self._claim_names(request, names, dry_run=False)
-        return await self._rights(request.token) if request.rights.actual.host else request.rights
+        return await self._authorizer(request.token) if request.authorizer.actual.host else request.authorizer
 
     async def _claim_names(self, request: ApiRequest, names: tuple[str, ...], *, dry_run: bool) -> tuple[str, ...]:
-        rights = request.rights
-        if not rights.actual.host or rights.actual.allows("mesh", "write"):
+        authorizer = request.authorizer
+        if not authorizer.actual.host or authorizer.actual.allows("mesh", "write"):
             for name in filter(is_service, names):
-                rights.require("service", "write", name)
+                authorizer.require("service", "write", name)
             return await self._claim_site(request, names, dry_run=dry_run) if has_site(names) else ()
         new = await self._backend.on_behalf(request.token).ask(ClaimNamesCall(names=names, dry_run=dry_run))
         with trio.move_on_after(_SPREAD_S):
-            while not (dry_run or _owns(await self._rights(request.token), names)):  # noqa: ASYNC110
+            while not (dry_run or _owns(await self._authorizer(request.token), names)):  # noqa: ASYNC110
                 await trio.sleep(_POLL_S)
             return new
         raise Unreachable("the names are claimed, but this agent has not received the permissions yet; try again")
 
     async def _claim_site(self, request: ApiRequest, names: tuple[str, ...], *, dry_run: bool) -> tuple[str, ...]:
         """Keep an operator from publishing through another host's gateway or host name, which would reveal the key."""
-        if request.rights.actual.allows("mesh", "write") and (token := self._server_token()):
+        if request.authorizer.actual.allows("mesh", "write") and (token := self._server_token()):
             return await self._backend.on_behalf(token).ask(ClaimNamesCall(names=names, dry_run=dry_run))
         rows = (await self._backend.read(ListAcl("owner"), ReadOptions())).value
         by_node = {row.node: owned(row) for row in rows if isinstance(row, AclOwner) and row.node != FORMER}
@@ -250,11 +250,11 @@ class NameOwnersApi(Endpoints):
         return json_response(await self._backend.on_behalf(request.token).ask(call))
 
 
-def _owns(rights: AclAuthorizer, names: tuple[str, ...]) -> bool:
+def _owns(authorizer: AclAuthorizer, names: tuple[str, ...]) -> bool:
     """Return whether a host's token has the permissions for its names."""
     return all(
-        has_site_permission(rights, "host", name.removeprefix(SITE))
+        has_site_permission(authorizer, "host", name.removeprefix(SITE))
         if name.startswith(SITE)
-        else rights.actual.allows("service", "write", name)
+        else authorizer.actual.allows("service", "write", name)
         for name in names
     )

@@ -95,7 +95,7 @@ class AclUsageApi(StateFamily):
             ],
             "CallsWithoutIntention": _undecided_calls(gathered, rules),
             "NotSeen": list(
-                describe_gaps(gathered.listeners, visible_nodes(request.rights, gathered.missing), SINCE_S)
+                describe_gaps(gathered.listeners, visible_nodes(request.authorizer, gathered.missing), SINCE_S)
             ),
         }
         return json_response(result)

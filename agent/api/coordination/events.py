@@ -86,7 +86,7 @@ class EventsApi(Endpoints):
         options, name = request.read_options(), request.params.get("name")
 
         def visible(name: str) -> list[UserEvent]:
-            return [one for one in self._events.recent(name) if request.rights.allows("event", "read", one.name)]
+            return [one for one in self._events.recent(name) if request.authorizer.allows("event", "read", one.name)]
 
         events = visible(name)
         with trio.move_on_after(options.wait_s):
@@ -94,7 +94,7 @@ class EventsApi(Endpoints):
                 await self._events.wait()
                 events = visible(name)
         if name:  # the header must not reveal whether a hidden event has that name
-            is_filtered = not request.rights.allows("event", "read", name)
+            is_filtered = not request.authorizer.allows("event", "read", name)
         else:
             is_filtered = len(events) < len(self._events.recent())
         headers = index_header(_index(events)) + filtered_header(request, is_filtered=is_filtered)

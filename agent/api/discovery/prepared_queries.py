@@ -170,9 +170,9 @@ class PreparedQueriesApi(StateFamily):
         if row is None:
             return result.not_found(_NOT_FOUND)
         if row.name or row.is_template:
-            request.rights.require("query", "read", row.name)
+            request.authorizer.require("query", "read", row.name)
         else:
-            request.rights.require("acl", "write")
+            request.authorizer.require("acl", "write")
         explained: QueryExplained = {"Query": prepared_query_json(row), **result.repeated()}
         return result.response(explained)
 

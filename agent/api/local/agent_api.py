@@ -350,7 +350,7 @@ class AgentApi(Endpoints):
         gossip = self._pool(request)
         # Client agents are not in the WAN pool. As in Consul, they return an empty list.
         members, problems = ((), []) if gossip is None else await self._members_of(gossip)
-        rows = [member_json(member) for member in members if _is_visible(request.rights, member)]
+        rows = [member_json(member) for member in members if _is_visible(request.authorizer, member)]
         headers = filtered_header(request, is_filtered=len(rows) < len(members))
         warnings = warning_headers("members", problems)
         return json_response(filter_rows(request, rows, "member"), headers=(*headers, *warnings))

@@ -168,7 +168,7 @@ class AgentConnectApi(StateFamily):
         (account,) = accounts
         if problem := identity_problem(namespace, account):
             raise InvalidRequest(problem)
-        require_namespace(request.rights, ServiceRef(service, namespace, service_account=account))
+        require_namespace(request.authorizer, ServiceRef(service, namespace, service_account=account))
         return Declaration(namespace, account, request.token)
 
     @route(
@@ -184,7 +184,7 @@ class AgentConnectApi(StateFamily):
         target, uri = fields.text("Target"), fields.text("ClientCertURI")
         if not target:
             raise InvalidRequest("Target service must be specified")
-        request.rights.require("service", "write", target)
+        request.authorizer.require("service", "write", target)
         try:
             identity = parse_spiffe_id(uri)
         except InvalidIdentity:
@@ -232,10 +232,10 @@ class AgentConnectApi(StateFamily):
 
 def _granted(request: ApiRequest, service: str) -> Declaration | None:
     """Return the namespace that the caller's token gives to a service. The leader knows that of a host's own token."""
-    rights = request.rights
-    if rights.actual is not rights or rights.host:  # warn mode enforces no grant
+    authorizer = request.authorizer
+    if authorizer.actual is not authorizer or authorizer.host:  # warn mode enforces no grant
         return None
-    identity = identity_by_token(rights, service)
+    identity = identity_by_token(authorizer, service)
     return Declaration(identity.namespace, identity.service_account, request.token) if identity.namespace else None
 
 

@@ -61,8 +61,8 @@ class AgentMaintenanceApi(Endpoints):
         service = self._state.service(requested)
         if service is None:
             raise unknown_service(requested)
-        if not is_host(request.rights, self._state.node_name):
-            request.rights.require("service", "write", service.service)
+        if not is_host(request.authorizer, self._state.node_name):
+            request.authorizer.require("service", "write", service.service)
         service_id = service.service_id
         result = await self._switch(request, SERVICE_MAINTENANCE_PREFIX + service_id, "service", service_id)
         await self._drain(request, service.service)

@@ -45,7 +45,7 @@ class ProxyOwnerApi(Endpoints):
         if owner not in OWNERS:
             raise InvalidRequest(f"Invalid Owner {owner!r}: use {' or '.join(OWNERS)}")
         proxy_id = request.captures["id"]
-        is_changed = await self._host.owners.assign(proxy_id, owner, request.rights, request.token)
+        is_changed = await self._host.owners.assign(proxy_id, owner, request.authorizer, request.token)
         service = self._host.state.service(proxy_id)
         if service is not None:
             with trio.move_on_after(MOVE_TIMEOUT_S):

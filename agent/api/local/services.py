@@ -173,7 +173,7 @@ class AgentServicesApi(Endpoints):
         answer=dict[str, response_types.AgentService],
     )
     async def _list_services(self, request: ApiRequest) -> ApiResponse:
-        authorizer = request.rights
+        authorizer = request.authorizer
         services = {
             one.service_id: self._service_json(one)
             for one in self._listed()
@@ -197,7 +197,7 @@ class AgentServicesApi(Endpoints):
         checks = {
             check.check_id: check_json(replace(check, exposed_port=self._checks.exposed_port(check.check_id)))
             for check in self._state.checks()
-            if _may_read_check(request.rights, check)
+            if _may_read_check(request.authorizer, check)
         }
         for check in self._state.checks():
             if check.gateway is not None and check.check_id in checks:
@@ -235,7 +235,7 @@ class AgentServicesApi(Endpoints):
                 service = self._state.service(service_id)
                 if service is None:
                     raise NotFound(f"unknown service ID: {service_id}")
-                request.rights.require("service", "read", service.service)
+                request.authorizer.require("service", "read", service.service)
                 is_plain = request.params.flag("as-registered")
                 json_form = agent_service_json(service, self._datacenter) if is_plain else self._service_json(service)
                 content = content_hash(json_form)
@@ -270,16 +270,18 @@ class AgentServicesApi(Endpoints):
             definition = self._auto_sidecars.completed(definition)
         for part in (definition, definition.sidecar):
             if part is not None:  # before any other error; the local state checks again once it has its lock
-                self._state.tenants.require_names(part.service, request.rights)
+                self._state.tenants.require_names(part.service, request.authorizer)
         token, now_s = request.token, self._runtime.unix_time_s()
         # A token in the definition is the service's own already.
         parent = "" if definition.token else token
         async with self._gateway_tokens.issued(definition.service, parent) as own:
             add = partial(self._state.add_service, definition, replace_checks=replace_checks, arrived_at_s=now_s)
-            store = partial(add, token=token, rights=request.rights, gateway_token=own)
+            store = partial(add, token=token, authorizer=request.authorizer, gateway_token=own)
             await (units.register_application(definition.service, store) if units else store())
         await self._written()
-        if request.rights is not ALLOW_ALL and not request.rights.actual.host:  # see `HostToken` for a host's own
+        if (
+            request.authorizer is not ALLOW_ALL and not request.authorizer.actual.host
+        ):  # see `HostToken` for a host's own
             self._on_register(token, [part.service for part in (definition, definition.sidecar) if part])
         return ApiResponse(headers=warning_headers(f"service {definition.service.service_id}", notices))
 
@@ -295,7 +297,7 @@ class AgentServicesApi(Endpoints):
         with collect_warnings(lenient=False):
             definition = service_definition(request.json())
         for part in filter(None, (definition, definition.sidecar)):
-            self._state.tenants.require_names(part.service, request.rights)
+            self._state.tenants.require_names(part.service, request.authorizer)
         return json_response(self._state.is_registered_as(definition))
 
     def _require_check(self, authorizer: AclAuthorizer, check_id: str) -> None:
@@ -320,9 +322,9 @@ class AgentServicesApi(Endpoints):
         if service is None:  # fail immediately: another caller may be registering it
             raise unknown_service(request.captures["id"])
         # The service's own token may have been deleted.
-        if request.rights.accessor != RECOVERY_ACCESSOR and not is_host(request.rights, self._state.node_name):
-            request.rights.require("service", "write", service.service)
-        if is_unlisted(service) and not request.rights.allows("agent", "write", self._state.node_name):
+        if request.authorizer.accessor != RECOVERY_ACCESSOR and not is_host(request.authorizer, self._state.node_name):
+            request.authorizer.require("service", "write", service.service)
+        if is_unlisted(service) and not request.authorizer.allows("agent", "write", self._state.node_name):
             raise unknown_service(service.service_id)  # an application may deregister its ID before it registers
         own = self._state.tokens.gateway_token_of(service.service_id)
         sidecar = self._state.service(service.service_id + SIDECAR_SUFFIX) or service
@@ -343,8 +345,8 @@ class AgentServicesApi(Endpoints):
     )
     async def _register_check(self, request: ApiRequest) -> ApiResponse:
         definition = check_definition(request.json())
-        self._state.tenants.require_service(definition.service_id, request.rights)
-        await self._state.add_check(definition, rights=request.rights)
+        self._state.tenants.require_service(definition.service_id, request.authorizer)
+        await self._state.add_check(definition, authorizer=request.authorizer)
         await self._written()
         return empty_response()
 
@@ -352,7 +354,7 @@ class AgentServicesApi(Endpoints):
         "PUT /v1/agent/check/deregister/:id", "Deregister a check", by_handler("service", "write"), others=(NOT_FOUND,)
     )
     async def _deregister_check(self, request: ApiRequest) -> ApiResponse:
-        self._require_check(request.rights, request.captures["id"])
+        self._require_check(request.authorizer, request.captures["id"])
         await self._state.remove_check(request.captures["id"])
         await self._written()
         return empty_response()
@@ -391,7 +393,7 @@ class AgentServicesApi(Endpoints):
         return await self._update_ttl_check(request, status, request.params.get("note"))
 
     async def _update_ttl_check(self, request: ApiRequest, status: CheckStatus, output: str) -> ApiResponse:
-        self._require_check(request.rights, request.captures["id"])
+        self._require_check(request.authorizer, request.captures["id"])
         await self._checks.heartbeat(request.captures["id"], status=status, output=output)
         await self._written()
         return empty_response()
@@ -451,8 +453,8 @@ class AgentServicesApi(Endpoints):
                 "Checks": None,
             }
             return _health_response(request, 404, f"ServiceId {service_id} not found", nothing)
-        request.rights.require("service", "read", service.service)
-        status, json_form = self._health(service, request.rights)
+        request.authorizer.require("service", "read", service.service)
+        status, json_form = self._health(service, request.authorizer)
         return _health_response(request, _HEALTH_CODES[status], status, json_form)
 
     @route(
@@ -467,7 +469,7 @@ class AgentServicesApi(Endpoints):
     )
     async def _health_by_name(self, request: ApiRequest) -> ApiResponse:
         name = request.capture("name", "Missing service Name")
-        found = [self._health(service, request.rights) for service in self._listed() if service.service == name]
+        found = [self._health(service, request.authorizer) for service in self._listed() if service.service == name]
         if not found:
             return _health_response(request, 404, f"ServiceName {name} Not Found", [])
         worst = max((status for status, _ in found), key=lambda status: _WORSE[status])

@@ -61,7 +61,7 @@ class AgentTokensApi(Endpoints):
         secret = Fields(request.json(), ("Token",)).text("Token").strip()
         is_rotation = bool(request.token) and request.token == self._tokens.agent_recovery
         if kind == "agent_recovery" and secret and not is_rotation:
-            request.rights.require("acl", "write")  # this creates a credential that outlives the caller's token
+            request.authorizer.require("acl", "write")  # this creates a credential that outlives the caller's token
         try:
             self._tokens.set(kind, secret)
         except OSError as error:
@@ -78,12 +78,12 @@ class AgentTokensApi(Endpoints):
         answer=list[Question],
     )
     def _authorize(self, request: ApiRequest) -> ApiResponse:
-        # Not async: the mode must be read together with `request.rights`, which allow everything while ACLs are off.
+        # Not async: the mode must be read together with `request.authorizer`, which allows all while ACLs are off.
         self._require_acls()
         requested = request.json()
         if not isinstance(requested, list) or len(requested) > QUESTIONS_MAX:
             raise InvalidRequest(f"the request body must be a list of at most {QUESTIONS_MAX} permissions to check")
-        authorizer = request.rights
+        authorizer = request.authorizer
         found: list[Question] = []
         for item in requested:
             fields = Fields(item, ("Resource", "Segment", "Access", "Any", "Namespace", "Partition"))

@@ -130,9 +130,9 @@ class AgentWorkloadsApi(Endpoints):
             if spec.project and not self._workloads.is_enrolled(workload_id, spec):
                 recorded = self._workloads.recorded_project(workload_id, spec.service)
                 await self._claim_project(request, spec.service, spec.project, recorded)
-            rights = await self._claim(request, required_names(spec.service, spec.meta), spec.kind)
+            authorizer = await self._claim(request, required_names(spec.service, spec.meta), spec.kind)
             with isolate_request(f"workload {workload_id}", "enrolling it"):
-                return await self._workloads.enroll(workload_id, spec, request.token, rights, sequence)
+                return await self._workloads.enroll(workload_id, spec, request.token, authorizer, sequence)
 
     @route(
         "PUT /v1/agent/workloads/egress",

@@ -84,8 +84,10 @@ class DenialAdvice:
         if response.body.strip() not in (b"{}", b"[]", b"null"):
             return response
         with suppress(MeshError), trio.move_on_after(_LOOKUP_S):
-            rights = await self._lookup.rights(Principal(""))
-            if rights.actual is rights and not rights.allows_any("service", "read"):  # warn mode hides nothing
+            authorizer = await self._lookup.authorizer(Principal(""))
+            if authorizer.actual is authorizer and not authorizer.allows_any(
+                "service", "read"
+            ):  # warn mode hides nothing
                 headers = (*response.headers, (WARNING, _HIDDEN))
                 return ApiResponse(response.status, response.body, response.content_type, headers)
         return response

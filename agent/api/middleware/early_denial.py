@@ -45,18 +45,18 @@ def _with_precheck(route: Route, precheck: Precheck, lookup: AuthorizerLookup, d
         return inner(request)
 
     async def late(request: ApiRequest, principal: Principal) -> ApiResponse:
-        _check(precheck, await lookup.rights(principal), request)
+        _check(precheck, await lookup.authorizer(principal), request)
         reply = inner(request)
         return reply if isinstance(reply, ApiResponse) else await reply
 
     return replace(route, handler=handler)
 
 
-def _check(precheck: Precheck, rights: AclAuthorizer, request: ApiRequest) -> None:
-    if rights is ALLOW_ALL or isinstance(rights, Recording):  # warn mode would record a need for all names
+def _check(precheck: Precheck, authorizer: AclAuthorizer, request: ApiRequest) -> None:
+    if authorizer is ALLOW_ALL or isinstance(authorizer, Recording):  # warn mode would record a need for all names
         return
-    if any(rights.allows_any(resource, precheck.access) for resource in precheck.resources):
+    if any(authorizer.allows_any(resource, precheck.access) for resource in precheck.resources):
         return
     if len(request.body) > NAMED_BODY_BYTES_MAX:
-        raise rights.denial(precheck.resources[0], precheck.access)
-    precheck.deny(rights, request)
+        raise authorizer.denial(precheck.resources[0], precheck.access)
+    precheck.deny(authorizer, request)

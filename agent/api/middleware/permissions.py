@@ -27,19 +27,19 @@ def with_permission_checks(routes: Iterable[Route], authorizers: AuthorizerLooku
     return tuple(_with_permission_check(route, permission_of(route), authorizers, node) for route in routes)
 
 
-def require_needs(needs: Iterable[Need], rights: AclAuthorizer, request: ApiRequest, node: str) -> None:
-    """Raise PermissionDenied if the caller's permissions, `rights`, lack any of the permissions listed in `needs`.
+def require_needs(needs: Iterable[Need], authorizer: AclAuthorizer, request: ApiRequest, node: str) -> None:
+    """Raise PermissionDenied if the caller's permissions, `authorizer`, lack any of the permissions listed in `needs`.
 
     `node` is this agent's node name, for the permissions that apply to the agent itself.
     """
     for resource, access, name in needs:
         if name == ALL:
-            if not rights.allows_all(resource, access):
-                raise rights.denial(resource, access)
+            if not authorizer.allows_all(resource, access):
+                raise authorizer.denial(resource, access)
             continue
         meant = node if name == AGENT else request.captures[name[1:]] if name else ""
         if meant or not name:  # the handler reports a name that is missing from the path
-            rights.require(resource, access, meant)
+            authorizer.require(resource, access, meant)
 
 
 def _with_permission_check(route: Route, permission: Permission, lookup: AuthorizerLookup, node: str) -> Route:
@@ -67,12 +67,12 @@ def _with_permission_check(route: Route, permission: Permission, lookup: Authori
         if authorizer is None:
             return late(request)
         require(request, authorizer)
-        request.rights = authorizer
+        request.authorizer = authorizer
         return inner(request)
 
     async def late(request: ApiRequest) -> ApiResponse:
-        request.rights = await lookup.rights(principal(request))
-        require(request, request.rights)
+        request.authorizer = await lookup.authorizer(principal(request))
+        require(request, request.authorizer)
         reply = inner(request)
         return reply if isinstance(reply, ApiResponse) else await reply
 

@@ -138,5 +138,5 @@ class _Revocable:
         authorizer = grant.require()
         if self._permission.where != "handler":
             require_needs(self._permission.needs, authorizer, request, self._node)
-        elif authorizer is not request.rights:
+        elif authorizer is not request.authorizer:
             raise PermissionDenied("Permission denied: the token's permissions have changed; send the request again")

@@ -62,7 +62,7 @@ class EgressApi(Endpoints):
     )
     async def _list(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
-        service, authorizer = fold(request.params.get("service")), request.rights
+        service, authorizer = fold(request.params.get("service")), request.authorizer
         gathered = await self._gather(MetricsRequest(egress=True))
         metrics, missing = gathered.signals or TrafficMetrics(), visible_nodes(authorizer, gathered.missing)
         gaps = [f"these agents did not report: {', '.join(missing)}"] if missing else []

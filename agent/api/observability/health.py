@@ -100,7 +100,9 @@ class StatesApi(Endpoints):
         problems: dict[str, Sequence[str]] = {}
         for service in faulty[:_ROUTINGS_MAX]:
             with suppress(MeshError):  # the fault is reported without this cause
-                if request.rights.allows("service", "read", service) and (own := await self._routing_problems(service)):
+                if request.authorizer.allows("service", "read", service) and (
+                    own := await self._routing_problems(service)
+                ):
                     problems[service] = own
         return problems
 
@@ -116,11 +118,11 @@ class StatesApi(Endpoints):
         return json_response(await self._read_nodes(request), headers=headers)
 
     async def _read_nodes(self, request: ApiRequest) -> Nodes:
-        rights, status = request.rights, None
+        authorizer, status = request.authorizer, None
         with suppress(MeshError):
             status = await self._status()
         everyone = await self._members()
-        members = [member for member in everyone if rights.allows("node", "read", member.name)]
+        members = [member for member in everyone if authorizer.allows("node", "read", member.name)]
         quorum = quorum_of(status.leader if status else "", status.peers if status else None, members)
         unknown = "the catalog and the traffic metrics: there is no leader"
         if quorum.has_leader or not everyone:  # another datacenter has no members here
@@ -134,14 +136,14 @@ class StatesApi(Endpoints):
             except MeshError as error:
                 unknown = f"the nodes: {error}"
             else:
-                journal = replace(journal, changes=tuple(one for one in journal.changes if may_see(rights, one)))
+                journal = replace(journal, changes=tuple(one for one in journal.changes if may_see(authorizer, one)))
                 states = node_states(listed.value, (one for read in reads for one in read.value), members, journal)
                 return Nodes(quorum=quorum, nodes=states)
         return Nodes(quorum=quorum, nodes=gossip_states(members), unknown=(unknown,))
 
 
 def _is_partial(request: ApiRequest) -> bool:
-    return not (request.rights.allows_all("service", "read") and request.rights.allows_all("node", "read"))
+    return not (request.authorizer.allows_all("service", "read") and request.authorizer.allows_all("node", "read"))
 
 
 def health_of(

@@ -57,7 +57,7 @@ class RouteMetricsApi(Endpoints):
         json_form: ServiceRoutes = {
             "Routes": [_route_json(row) for row in sorted(rows or (), key=_worst_first)],
             "Missing": list(gathered.missing),
-            "PathsHidden": not may_see_routes(request.rights, service),
+            "PathsHidden": not may_see_routes(request.authorizer, service),
         }
         return json_response(json_form)
 

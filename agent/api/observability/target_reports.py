@@ -34,8 +34,8 @@ class TargetReportsApi(Endpoints):
         request.check_datacenter(self._datacenter)
         gathered = await self._gather(request.captures["service"])
         json_form: ReportedTargets = {
-            "Answered": visible_nodes(request.rights, gathered.answered),
-            "Missing": visible_nodes(request.rights, gathered.missing),
-            "Targets": tuple(map(report_json, visible_reports(request.rights, gathered.reports))),
+            "Answered": visible_nodes(request.authorizer, gathered.answered),
+            "Missing": visible_nodes(request.authorizer, gathered.missing),
+            "Targets": tuple(map(report_json, visible_reports(request.authorizer, gathered.reports))),
         }
         return json_response(json_form)

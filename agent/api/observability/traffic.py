@@ -163,7 +163,7 @@ class TrafficApi(StateFamily):
     )
     async def _local_traffic(self, request: ApiRequest) -> ApiResponse:
         listeners = visible_listeners(
-            request.rights, await self._observed_here(_since_s(request)), node=self._node_name
+            request.authorizer, await self._observed_here(_since_s(request)), node=self._node_name
         )
         return json_response([_listener_json(one) for one in listeners])
 
@@ -238,7 +238,7 @@ class TrafficApi(StateFamily):
         )
         named = () if WILDCARD in proposal.affected else tuple(map(fold, proposal.affected))
         wanted = ListPairsCall(days=days_of(request), observers=named or affected.listed)
-        rows, limits = await self._pairs(request.rights, wanted) if self._pairs else ([], [])
+        rows, limits = await self._pairs(request.authorizer, wanted) if self._pairs else ([], [])
         rows = [row for row in rows if affected.includes(row[0].observer)]
         if affected.services is None:
             current: Sequence[Intention] = (await self._backend(request).read(ListIntentions(), ReadOptions())).value
@@ -253,7 +253,7 @@ class TrafficApi(StateFamily):
             proposal,
             pairs=rows,
             default_allow=await is_allowed_by_default(self._default_allow),
-            names_policies=request.rights.actual.allows("mesh", "read"),
+            names_policies=request.authorizer.actual.allows("mesh", "read"),
         )
         json_form: DryRun = {
             "Since": since_s,

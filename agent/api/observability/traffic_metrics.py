@@ -269,21 +269,21 @@ class TrafficMetricsApi(Endpoints):
     )
     async def traffic(self, request: ApiRequest) -> ApiResponse:
         """Return the traffic metrics. Requests with the same permissions and query share a response for SHARED_S."""
-        key, now = (id(request.rights), request.params.encoded()), trio.current_time()
+        key, now = (id(request.authorizer), request.params.encoded()), trio.current_time()
         recent = self._recent.get(key)
-        if recent is not None and recent[1] is request.rights and recent[0] > now - SHARED_S:
+        if recent is not None and recent[1] is request.authorizer and recent[0] > now - SHARED_S:
             return recent[2]
         response = await self._new_traffic(request)
         if len(self._recent) >= SHARED_MAX:
             self._recent.clear()
-        self._recent[key] = now, request.rights, response
+        self._recent[key] = now, request.authorizer, response
         return response
 
     async def _new_traffic(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
         window_s = window_of(request)
         gathered = await self._gather(MetricsRequest(window_s))
-        metrics, authorizer = _metrics_of(gathered), request.rights
+        metrics, authorizer = _metrics_of(gathered), request.authorizer
         edges = _visible_metrics(map(without_denied_failures, with_relayed_denials(metrics.edges)), authorizer)
         service = fold(request.params.get("service"))
         expiry = {
@@ -308,7 +308,7 @@ class TrafficMetricsApi(Endpoints):
         json_form: Traffic = {
             "At": rfc3339(self._runtime.unix_time_s()),
             "WindowS": window_s,
-            "Missing": _missing_nodes(gathered, request.rights),
+            "Missing": _missing_nodes(gathered, request.authorizer),
             "Edges": [
                 {"Source": edge.source, "Destination": edge.destination, **golden_metrics(edge)}
                 for edge in edges
@@ -381,7 +381,7 @@ class TrafficMetricsApi(Endpoints):
         catalog = None
         if not self._read_catalog or not any(edge.trend.since_s or edge.trend.gap.has_stopped for edge in edges):
             catalog = Catalog()
-        elif request.rights.allows_all("node", "read"):  # hidden nodes would make their services look removed
+        elif request.authorizer.allows_all("node", "read"):  # hidden nodes would make their services look removed
             with trio.move_on_after(CATALOG_TIMEOUT_S), suppress(MeshError):
                 journal = await self._read_journal() or Journal()
                 catalog = catalog_of(await self._read_catalog(request), journal, metrics)
@@ -396,12 +396,12 @@ class TrafficMetricsApi(Endpoints):
     )
     async def _history(self, request: ApiRequest) -> ApiResponse:
         request.check_datacenter(self._datacenter)
-        service, authorizer = request.params.get("service"), request.rights
+        service, authorizer = request.params.get("service"), request.authorizer
         may_count = _may_read(authorizer, service) if service else authorizer.allows_all("service", "read")
         gathered = await self._gather(MetricsRequest(0.0, service)) if may_count else EdgesGathered((), (), ())
         changes, metrics = (await self._journal()).changes, _metrics_of(gathered)
         json_form: History = {
-            "Missing": _missing_nodes(gathered, request.rights),
+            "Missing": _missing_nodes(gathered, request.authorizer),
             "Minutes": [
                 _minute(minute, counts, is_partial=minute < metrics.recorded_from)
                 for minute, counts in chart_minutes(metrics).items()

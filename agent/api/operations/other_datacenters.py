@@ -50,7 +50,7 @@ class OtherDatacentersApi(Endpoints):
             with trio.move_on_after(_RESPONSE_S), suppress(MeshError):
                 while True:  # until the latest write has arrived there
                     report = await self._backend.in_datacenter(name).ask(ReplicationCall(action="status"))
-                    reports[name] = visible_report(report, request.rights)
+                    reports[name] = visible_report(report, request.authorizer)
                     if report.mode != "on" or report.problem or report.index >= own.last_change_index:
                         return
                     await trio.sleep(_POLL_S)

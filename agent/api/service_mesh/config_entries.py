@@ -113,7 +113,7 @@ class ConfigApi(StateFamily):
                 entry = await _read_entry(request)
         except MalformedJson as error:
             raise InvalidRequest(f"Request decoding failed: {error}", code=error.code) from error
-        require_write(request.rights, entry.kind, entry.name, entry)  # before revealing any stored state
+        require_write(request.authorizer, entry.kind, entry.name, entry)  # before revealing any stored state
         current = (await self._agents_own.read(GetConfigEntry(entry.kind, entry.name), ReadOptions())).value
         require_stored_key(entry, current)
         found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
@@ -130,7 +130,9 @@ class ConfigApi(StateFamily):
             with validating():
                 await check_rules(self._agents_own, intentions_of(entry), datacenter=self._datacenter)
             notices += await self._overruled(entry.name, entry)
-            written = await write_findings(self._agents_own, request.rights, intentions_of(entry), self._default_allow)
+            written = await write_findings(
+                self._agents_own, request.authorizer, intentions_of(entry), self._default_allow
+            )
             notices += (finding.note for finding in written)
         elif current is not None or not is_declaration(entry):  # that check takes time in proportion to all entries
             with validating():
@@ -153,11 +155,17 @@ class ConfigApi(StateFamily):
         options = await self._when_any_changed(request, queries)
         results = [await self._backend(request).read(query, options) for query in queries]
         *of_kinds, resources = results
-        if resources.meta.is_less and request.rights.allows_any("service", "write") and not request.params.datacenter():
+        if (
+            resources.meta.is_less
+            and request.authorizer.allows_any("service", "write")
+            and not request.params.datacenter()
+        ):
             resources = await self._agents_own.read(queries[-1], options)  # a team may read the resources of its own
             rows = resources.value
             own = await offload(
-                {}, lambda: tuple(row for row in rows if may_manage(request.rights, document_of(row))), rows=len(rows)
+                {},
+                lambda: tuple(row for row in rows if may_manage(request.authorizer, document_of(row))),
+                rows=len(rows),
             )
             resources = replace(resources, value=own, meta=replace(resources.meta, is_less=len(own) < len(rows)))
         results = [*of_kinds, resources]
@@ -238,7 +246,7 @@ class ConfigApi(StateFamily):
         if not name:
             raise NotFound(_NO_NAME)
         cas_index = request.params.unsigned("cas")
-        require_write(request.rights, kind, name, None)
+        require_write(request.authorizer, kind, name, None)
         current = (await self._agents_own.read(GetConfigEntry(kind, name), ReadOptions())).value
         if current is not None and not _is_current(current, cas_index):
             return json_response(value=False)
@@ -268,7 +276,7 @@ async def _read_entry(request: ApiRequest) -> ConfigEntry:
         body = request.json()
         with collect_warnings(lenient=False):  # its validation repeats them
             named = config_entry(body)
-        require_write(request.rights, named.kind, named.name, None)
+        require_write(request.authorizer, named.kind, named.name, None)
         return checked_config_entry(body)
 
     return await LARGE_READS.run(read)

@@ -111,7 +111,7 @@ class IntentionsApi(StateFamily):
         nodes = await self._backend(request).read(ListNodeHealth(), ReadOptions(consistency="stale"))
         found = await self._agents_own.read(ListIntentions(), replace(request.read_options(), min_index=0))
         implied = await implied_on(nodes.value, found.value)
-        rows = (*stored, *(one for one in implied if request.rights.allows("intention", "read", one.destination)))
+        rows = (*stored, *(one for one in implied if request.authorizer.allows("intention", "read", one.destination)))
         return await await_response(self._rows_response(request, rows, result, intention_json, "intention"))
 
     @route(
@@ -299,7 +299,7 @@ class IntentionsApi(StateFamily):
         rows = await self._agents_own.read(ListIntentions(), ReadOptions())
         intention_id = request.captures["id"]
         old = _to_change(rows.value, intention_id, "modify")
-        request.rights.require("intention", "write", old.destination)
+        request.authorizer.require("intention", "write", old.destination)
         source, destination = fields.text("SourceName") or old.source, fields.text("DestinationName")
         if fold(destination) not in ("", fold(old.destination)):
             raise Refused("Cannot modify the destination of an intention; create another one")
@@ -322,7 +322,7 @@ class IntentionsApi(StateFamily):
     async def _delete_by_id(self, request: ApiRequest) -> ApiResponse:
         rows = await self._agents_own.read(ListIntentions(), ReadOptions())
         old = _to_change(rows.value, request.captures["id"], "delete")
-        request.rights.require("intention", "write", old.destination)
+        request.authorizer.require("intention", "write", old.destination)
         return await self._delete(request, old.source, old.destination)
 
     async def _delete(self, request: ApiRequest, source: str, destination: str) -> ApiResponse:
@@ -333,7 +333,7 @@ class IntentionsApi(StateFamily):
         return json_response(is_deleted, headers=warning_headers(f"{SERVICE_INTENTIONS} {destination}", notices))
 
     async def _cuts(self, request: ApiRequest, intention: Intention) -> list[str]:
-        if self._cut_calls is None or not request.rights.actual.allows("intention", "write", intention.destination):
+        if self._cut_calls is None or not request.authorizer.actual.allows("intention", "write", intention.destination):
             return []
         return await self._cut_calls.warnings(request, Proposal(single=intention))
 
@@ -354,7 +354,7 @@ class IntentionsApi(StateFamily):
         notices = [f"{one.text}; {one.fix}" for one in found]
         notices += overruled([old] if old else [], (intention,))
         notices += await self._owner_notices(intention)
-        written = await write_findings(self._agents_own, request.rights, (intention,), self._default_allow)
+        written = await write_findings(self._agents_own, request.authorizer, (intention,), self._default_allow)
         notices += chain(cuts, (finding.note for finding in written))
         callers = await self._backend(request).read(ListServiceHealth(intention.source, connect=True), ReadOptions())
         if remark := misnamed_caller(intention.source, [row.service for row in callers.value]):

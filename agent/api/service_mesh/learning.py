@@ -143,7 +143,9 @@ class LearningApi(Endpoints):
         answer=list[LearningPeriod],
     )
     async def _periods(self, request: ApiRequest) -> ApiResponse:
-        periods = sorted((await self._stored_periods()).items()) if request.rights.allows_any("service", "read") else ()
+        periods = (
+            sorted((await self._stored_periods()).items()) if request.authorizer.allows_any("service", "read") else ()
+        )
         return json_response([LearningPeriod(Scope=scope, Until=rfc3339(until_s)) for scope, until_s in periods])
 
     @route(
@@ -206,20 +208,22 @@ class LearningApi(Endpoints):
         answer=ObservedPairs,
     )
     async def _pairs(self, request: ApiRequest) -> ApiResponse:
-        rights, days = request.rights, days_of(request)
+        authorizer, days = request.authorizer, days_of(request)
         scopes = set(map(checked_scope, request.params.all("scope") or (WHOLE_MESH,)))
-        gaps = [] if rights.allows_all("service", "read") else ["the ACL token may not read all services"]
-        if not rights.allows_any("service", "read"):
+        gaps = [] if authorizer.allows_all("service", "read") else ["the ACL token may not read all services"]
+        if not authorizer.allows_any("service", "read"):
             return json_response(ObservedPairs(Pairs=[], Unused=[], UnlistedHosts=0, IsTruncated=False, NotSeen=gaps))
         if request.params.flag("refresh") and not gaps:
             gathered = await self._backend.on_behalf(request.token).ask(EdgesGatherCall(0.0, flushes_pairs=True))
             gaps += describe_gaps((), gathered.missing, 0.0)
-        rows, limits, withdrawn = await read_pairs_and_withdrawn(self._backend, rights, ListPairsCall(days=days))
+        rows, limits, withdrawn = await read_pairs_and_withdrawn(self._backend, authorizer, ListPairsCall(days=days))
         known, default_allow = await self._rules_and_instances(), await is_allowed_by_default(self._default_allow)
         learning = _selected(known[1], set(await self._stored_periods()))
         found = await offload(
             {},
-            lambda: _compare(rows, *known, scopes, learning, rights, default_allow=default_allow, withdrawn=withdrawn),
+            lambda: _compare(
+                rows, *known, scopes, learning, authorizer, default_allow=default_allow, withdrawn=withdrawn
+            ),
             rows=len(rows),
         )
         found["IsTruncated"] = bool(limits)
@@ -249,7 +253,7 @@ class LearningApi(Endpoints):
             raise InvalidRequest(f"cannot decode the expectations: {error}") from None
         expectations = [*map(parse_expectation, body.expect)]
         for one in expectations:
-            request.rights.require("intention", "read", one.destination)
+            request.authorizer.require("intention", "read", one.destination)
         written = await parse_proposed(body.manifests.encode())
         proposal = Proposal(written, await FolderApply.of(request).pruned(self._backend, written))
         services = {expected.destination for expected in expectations}
@@ -258,7 +262,7 @@ class LearningApi(Endpoints):
         if body.register or body.deregister:
             build = partial(ProposedCatalog, backend, self._node, body.register, body.deregister)
             backend = cast(Backend, await offload({}, build, rows=len(body.register)))
-        access = await read_access(backend, request.rights, services, proposal, default_allow=default_allow)
+        access = await read_access(backend, request.authorizer, services, proposal, default_allow=default_allow)
         reasons = await offload({}, lambda: [*map(access.reasons_against, expectations)], rows=len(expectations))
         broken = [
             BrokenExpectation(Expectation=expected.text, Reasons=found[:_NAMES_MAX])
@@ -267,7 +271,7 @@ class LearningApi(Endpoints):
         ]
         callers = {name for expected in expectations for name in expected.sources}
         outside = {name for name in callers if ":" in name}  # users and the services of peers
-        notes = [*(await unregistered(backend, request.rights, services | (callers - outside))).values()]
+        notes = [*(await unregistered(backend, request.authorizer, services | (callers - outside))).values()]
         notes += (
             f"no intention names {name}; check its spelling" for name in sorted(outside) if name not in access.sources
         )
@@ -288,9 +292,9 @@ class LearningApi(Endpoints):
             body = msgspec.convert(request.json(), _Matrix)
         except msgspec.ValidationError as error:
             raise InvalidRequest(f"cannot decode the sources and destinations: {error}") from None
-        readable = {fold(name) for name in body.destinations if request.rights.allows("intention", "read", name)}
+        readable = {fold(name) for name in body.destinations if request.authorizer.allows("intention", "read", name)}
         default_allow = await is_allowed_by_default(self._default_allow)
-        access = await read_access(self._backend, request.rights, readable, default_allow=default_allow)
+        access = await read_access(self._backend, request.authorizer, readable, default_allow=default_allow)
 
         def column(name: str) -> MatrixColumn:
             bypass = access.bypasses.get(fold(name))
@@ -311,7 +315,7 @@ def _compare(
     instances: Sequence[Service],
     scopes: set[str],
     learning: set[str],
-    rights: AclAuthorizer,
+    authorizer: AclAuthorizer,
     *,
     default_allow: bool,
     withdrawn: set[Pair],
@@ -323,12 +327,12 @@ def _compare(
 
     def is_shown(name: str) -> bool:
         is_selected = name in selected or not scopes.isdisjoint((WHOLE_MESH, f"service:{name}"))
-        return is_selected and rights.allows("intention", "read", name)
+        return is_selected and authorizer.allows("intention", "read", name)
 
     def is_recorded(name: str) -> bool:
         """Return whether all calls to a destination would be among the rows. An external host has other ways in."""
         is_seen = name not in unobserved if name in registered else not is_external_host(name)
-        return is_seen and rights.allows_all("service", "read")
+        return is_seen and authorizer.allows_all("service", "read")
 
     shown = [row for row in rows if is_shown(row[0].destination)]
     calls = [

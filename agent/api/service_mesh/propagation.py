@@ -60,13 +60,13 @@ class PropagationApi(Endpoints):
     )
     async def _wait(self, request: ApiRequest) -> ApiResponse:
         if self._host is not None:
-            require_writer(request.rights)
+            require_writer(request.authorizer)
         timeout_s = request.params.duration_s("timeout", WAIT_S)
         if not 0 < timeout_s <= WAIT_S_MAX:
             raise InvalidRequest("Invalid value for ?timeout: it must be above 0, and at most 5m")
         deadline, results = trio.current_time() + timeout_s, []
         if self._host is not None and (own := await self._host.publish(OWN_HOST_SHARE * timeout_s)):
-            results.append(Propagation(hosts=(own,)).visible_to(request.rights))
+            results.append(Propagation(hosts=(own,)).visible_to(request.authorizer))
         with trio.move_on_at(deadline + RESPONSE_S) as waiting:
             call = PropagationCall(timeout_s=deadline - trio.current_time())
             results.append(await self._backend.on_behalf(request.token).ask(call))

@@ -334,7 +334,7 @@ class ResourcesApi(StateFamily):
             problems = {} if request.params.flag("dry-run") else await self._team_problems(request, kept)
             result["UnservedRoutes"] = len(unserved)
             applied = [accepted for accepted, change in changes if change not in ("skipped", "deleted")]
-            may_read = partial(request.rights.actual.allows, "service", "read")
+            may_read = partial(request.authorizer.actual.allows, "service", "read")
             of_paths = await path_notes(reader, applied, self._gateways, may_read, self._datacenter)
             for row, (accepted, _) in zip(result["Resources"], changes, strict=True):
                 row["Notes"] += problems.get(accepted.entry.key, ())
@@ -386,7 +386,7 @@ class ResourcesApi(StateFamily):
         if not _reads_own(request) or not (routes := [entry for entry in own if is_route(entry)]):
             return {}
         state = await self._gateways.read(self._agents_own, replace(request.read_options(), min_index=0))
-        return await offload(state.stored, partial(route_problems, routes, request.rights, state))
+        return await offload(state.stored, partial(route_problems, routes, request.authorizer, state))
 
     async def _validate_changes(
         self, changes: _Changes, *, is_lenient: bool
@@ -422,7 +422,7 @@ class ResourcesApi(StateFamily):
             *await self._checks.of_resources(backend, proposed, proposed, ReadOptions()),
             *await self._denied_ingresses(backend, proposed, proposed, ReadOptions()),
             *check_validity(proposed, self._runtime.unix_time_s()),
-            *await write_findings(self._agents_own, request.rights, intentions, self._default_allow),
+            *await write_findings(self._agents_own, request.authorizer, intentions, self._default_allow),
         ):
             found.setdefault(finding.name, []).append(finding)
         if caused := await self._checks.caused_by(backend, proposed):
@@ -522,7 +522,7 @@ class ResourcesApi(StateFamily):
         is_gateway = any(row.service.kind in EDGE_KINDS for row in rows)
         follows_routes = is_gateway and not _reads_own(request)  # they may be those of other teams
         found = await self._explanation(request, backend, requested, proposed, follows_routes=follows_routes)
-        bypasses = await read_bypasses(self._agents_own, request.rights, found.called)
+        bypasses = await read_bypasses(self._agents_own, request.authorizer, found.called)
         # Without any instance, the decision is that of a sidecar that does not exist. A gateway's own is real.
         is_reached = found.url or any(target.instances for target in found.destinations) or found.is_decided_by_caller
         absent = next((bypass for bypass in bypasses.values() if bypass.cause == "no-sidecar" and not is_reached), None)
@@ -636,7 +636,7 @@ class ResourcesApi(StateFamily):
         findings += await self._checks.of_all(backend, proposed)
         stored, proposal = (await backend.read(ListIntentions(), ReadOptions())).value, Proposal(proposed)
         intentions = replace_intentions(stored, proposal.intentions, proposal.destinations)
-        findings += (*await intention_findings(self._agents_own, request.rights, intentions, self._default_allow),)
+        findings += (*await intention_findings(self._agents_own, request.authorizer, intentions, self._default_allow),)
         gateways = await self._gateways.read(backend, ReadOptions(), proposed)
         of_routes = await route_findings(backend, gateways.stored.values())
         # `analyse` has reported a wrong namespace already, as a route without instances.
@@ -645,7 +645,7 @@ class ResourcesApi(StateFamily):
         findings += await egress_findings(backend, gateways, self._datacenter, self._default_allow)
         if _reads_own(request):
             state = await self._gateways.read(self._agents_own, ReadOptions(), proposed)
-            findings = await offload(state.stored, partial(team_findings, findings, request.rights, state))
+            findings = await offload(state.stored, partial(team_findings, findings, request.authorizer, state))
         result = list(map(_finding_json, findings))
         return json_response(result, headers=filtered_header(request, is_filtered=_reads_own(request)))
 
@@ -669,7 +669,7 @@ class ResourcesApi(StateFamily):
     async def _to_analyze(self, request: ApiRequest) -> tuple[Backend, list[ConfigEntry]]:
         """Return the state to analyze and the entries in the body. Without mesh:read, they must be the caller's own."""
         if not _reads_own(request) or request.params.datacenter():  # a token can have other permissions there
-            request.rights.require("mesh", "read")
+            request.authorizer.require("mesh", "read")
             return self._backend(request), await parse_proposed(request.body)
         proposed = await parse_proposed(_admitted_body(request))
         await self._stored_for_team(request, proposed, is_deletion=False)
@@ -721,12 +721,12 @@ class ResourcesApi(StateFamily):
         The servers authorize the write again, but validation and a dry run reveal stored state before that.
         """
         for entry in (one for one in entries if one.kind != RESOURCE):
-            require_write(request.rights, entry.kind, entry.name, None if is_deletion else entry)
+            require_write(request.authorizer, entry.kind, entry.name, None if is_deletion else entry)
         stored = await stored_by_name(self._agents_own, (*(entry.kind for entry in entries), *ENTRY_KINDS))
         resources = [entry for entry in entries if entry.kind == RESOURCE]
         deleted = [entry.name for entry in resources if is_deletion and entry.key in stored]
         await offload(
-            stored, partial(require_resources, stored, request.rights, () if is_deletion else resources, deleted)
+            stored, partial(require_resources, stored, request.authorizer, () if is_deletion else resources, deleted)
         )
         return stored
 
@@ -785,7 +785,7 @@ class ResourcesApi(StateFamily):
         """Return the resources that a caller without mesh:read may write."""
         options = request.read_options()
         result = await self._agents_own.read(ListConfigEntries(RESOURCE), options)
-        authorizer, rows = request.rights, result.value
+        authorizer, rows = request.authorizer, result.value
         own = await offload(
             {}, lambda: tuple(one for one in rows if may_manage(authorizer, document_of(one))), rows=len(rows)
         )
@@ -799,7 +799,7 @@ class ResourcesApi(StateFamily):
         result = await self._agents_own.read(GetConfigEntry(RESOURCE, name), options)
         if result.value is None:
             raise NotFound(_not_found_text(name), code=Code.RESOURCE_NOT_FOUND)
-        if not may_manage(request.rights, document_of(result.value)):
+        if not may_manage(request.authorizer, document_of(result.value)):
             return None
         return result.value, ReadResult(result.meta, options)
 
@@ -837,12 +837,12 @@ def _explained_request(request: ApiRequest) -> ExplainedRequest:
 
 def _is_team(request: ApiRequest, access: Literal["read", "write"]) -> bool:
     """Return whether the caller lacks this access to all resources. ACL `warn` mode does not record the check."""
-    return not request.rights.actual.allows("mesh", access)
+    return not request.authorizer.actual.allows("mesh", access)
 
 
 def _reads_own(request: ApiRequest) -> bool:
     """Return whether the agent filters resources for the caller, instead of the servers."""
-    authorizer = request.rights
+    authorizer = request.authorizer
     return authorizer is authorizer.actual and _is_team(request, "read") and authorizer.allows_any("service", "write")
 
 
@@ -853,19 +853,19 @@ async def _readable_removed(request: ApiRequest, backend: Backend, proposed: Ite
         for removed in await FolderApply.of(request).removed(backend, map(Accepted, proposed))
         if removed.entry.kind != RESOURCE
         or not _reads_own(request)
-        or may_manage(request.rights, document_of(removed.entry))
+        or may_manage(request.authorizer, document_of(removed.entry))
     ]
 
 
 async def _hidden_routes(request: ApiRequest, stored: Entries) -> dict[str, str]:
-    return await offload(stored, partial(hidden_routes, request.rights, stored)) if _reads_own(request) else {}
+    return await offload(stored, partial(hidden_routes, request.authorizer, stored)) if _reads_own(request) else {}
 
 
 def _require_own_service(request: ApiRequest, service: str) -> None:
     """Raise PermissionDenied if a caller without mesh:read asks about anything but one of its own services."""
-    if _reads_own(request) and not may_manage_service(request.rights, service):
+    if _reads_own(request) and not may_manage_service(request.authorizer, service):
         reason = "without it, a token can explain only the calls to a local service that it may write"
-        raise PermissionDenied(f"{request.rights.denial('mesh', 'read')}\nReason: {reason}")
+        raise PermissionDenied(f"{request.authorizer.denial('mesh', 'read')}\nReason: {reason}")
 
 
 def _catalog_name(service: str) -> str:
@@ -876,7 +876,9 @@ def _catalog_name(service: str) -> str:
 def _admitted_body(request: ApiRequest) -> bytes:
     """Return the body of a write. Raise PermissionDenied if it is too large for the caller's permissions."""
     if len(request.body) > TEAM_BYTES_MAX:
-        require_operator(request.rights, f"the manifests are larger than {TEAM_BYTES_MAX} bytes; apply them in parts")
+        require_operator(
+            request.authorizer, f"the manifests are larger than {TEAM_BYTES_MAX} bytes; apply them in parts"
+        )
     return request.body
 
 

@@ -86,7 +86,7 @@ class ClientResolver:
         self._kept: dict[str, CachedToken] = {}
         self._pending: dict[str, trio.Event] = {}
         self.changes: Subscribers[[]] = Subscribers()
-        """Notified when the rights of any token may have changed."""
+        """Notified when the permissions of any token may have changed."""
 
     @property
     def mode(self) -> Mode:
@@ -111,9 +111,9 @@ class ClientResolver:
         if kept is None:
             return None
         is_current = kept.answer.index >= self._index if self._follows_mode else not self._denies_when_down
-        return kept.rights if is_current else None
+        return kept.authorizer if is_current else None
 
-    async def rights(self, secret: str) -> AclAuthorizer:
+    async def authorizer(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         if not self._is_shut_out():
             with trio.move_on_after(FIRST_WORD_S):
@@ -150,12 +150,12 @@ class ClientResolver:
         except _UNREACHABLE:
             if kept is None or self._denies_when_down:
                 raise
-            return kept.rights
+            return kept.authorizer
         self._kept.pop(secret, None)
         if len(self._kept) >= KNOWN_MAX:
             del self._kept[next(iter(self._kept))]  # evict the entry that was resolved longest ago
         self._kept[secret] = made = CachedToken.made(response, kept)
-        return made.rights
+        return made.authorizer
 
     async def run(self, *, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Watch the servers for changes to the ACL mode or any ACL object, until cancelled.
@@ -170,7 +170,7 @@ class ClientResolver:
                 self._receive_mode(response)
                 backoff.reset()
                 if self._mode != "off":
-                    await self.rights("")  # cache the anonymous token for server outages
+                    await self.authorizer("")  # cache the anonymous token for server outages
             except MeshError as error:
                 _LOG.debug("watching for ACL changes failed: %s", error)
                 self._follows_mode = False

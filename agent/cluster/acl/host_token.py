@@ -46,7 +46,7 @@ class HostToken:
         self._is_enabled = is_enabled
         self._path = Path(data_dir) / FILE if data_dir else None
         self.offline_names: Set[str] = set()
-        self._offline = self._offline_rights()
+        self._offline = self._offline_authorizer()
         self.contact = ServerContact()
         self.is_known = trio.Event()  # set once the host has a token
         self.replacements = Subscribers[[]]()
@@ -65,9 +65,9 @@ class HostToken:
         """Set the names that the token may run while no server responds."""
         if names != self.offline_names:
             self.offline_names = names
-            self._offline = self._offline_rights()
+            self._offline = self._offline_authorizer()
 
-    def _offline_rights(self) -> AclAuthorizer:
+    def _offline_authorizer(self) -> AclAuthorizer:
         rules = *host_rules(self._node), *owner_rules(AclOwner(node=fold(self._node), claimed=(*self.offline_names,)))
         return AclAuthorizer(rules, accessor=f"host {self._node}", host=fold(self._node))
 
@@ -115,7 +115,7 @@ class HostToken:
 
     async def _is_valid(self) -> bool:
         try:
-            await self._resolver.rights(self.secret)
+            await self._resolver.authorizer(self.secret)
         except MeshError as error:
             self._is_offline = not isinstance(error, UnknownToken)
             if self._is_offline:

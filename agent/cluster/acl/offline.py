@@ -54,16 +54,16 @@ class OfflineResolver(ResolverWrapper):
         found = self._resolver.known(secret)
         return fallback.stored(secret) if found is None and fallback.skips_wait() else found
 
-    async def rights(self, secret: str) -> AclAuthorizer:
+    async def authorizer(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         fallback = self._fallback
         if fallback.has_ended(secret):
             raise UnknownToken
         if (stored := fallback.stored(secret)) is None:
-            return await self._resolver.rights(secret)
+            return await self._resolver.authorizer(secret)
         try:
             with fallback.contact().until_cut_off(), trio.move_on_after(fallback.timeout_s):
-                return await self._resolver.rights(secret)
+                return await self._resolver.authorizer(secret)
         except UnknownToken:
             raise
         except fallback.tolerated_errors as error:

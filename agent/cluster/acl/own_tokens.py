@@ -124,7 +124,7 @@ class WithRecovery(ResolverWrapper):
             return self._recovery
         return self._resolver.known(secret)
 
-    async def rights(self, secret: str) -> AclAuthorizer:
+    async def authorizer(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. The agent recovery token needs no server."""
         found = self.known(secret)
-        return await self._resolver.rights(secret) if found is None else found
+        return await self._resolver.authorizer(secret) if found is None else found

@@ -46,14 +46,14 @@ class Resolver(Protocol):
         ...
 
     def known(self, secret: str) -> AclAuthorizer | None:
-        """Return the token's permissions if they are known locally, or None if the caller must await `rights` instead.
+        """Return the token's permissions if they are known locally, or None if the caller must await `authorizer`.
 
         An empty secret means the anonymous token. If the cluster's ACL mode is `off`, every token has all permissions.
         In the modes `warn` and `deny`, the token's real permissions are returned.
         """
         ...
 
-    async def rights(self, secret: str) -> AclAuthorizer:
+    async def authorizer(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         ...
 
@@ -81,7 +81,7 @@ class CachedToken(NamedTuple):
     """
 
     answer: ResolvedToken
-    rights: AclAuthorizer
+    authorizer: AclAuthorizer
     row: AclToken | None = None
 
     @classmethod
@@ -92,8 +92,8 @@ class CachedToken(NamedTuple):
         object is reused, because other caches use that object as a key.
         """
         if former is not None and replace(former.answer, index=answer.index) == answer:
-            return cls(answer, former.rights, row)
-        rights = AclAuthorizer(
+            return cls(answer, former.authorizer, row)
+        authorizer = AclAuthorizer(
             answer.rules,
             accessor=answer.accessor,
             default=answer.default,
@@ -101,7 +101,7 @@ class CachedToken(NamedTuple):
             host=answer.host,
             user=answer.user,
         )
-        return cls(answer, rights, row)
+        return cls(answer, authorizer, row)
 
 
 class ServerResolver:
@@ -179,12 +179,12 @@ class ServerResolver:
             kept = self._kept[secret] = CachedToken.made(self._resolve_token(token), kept, row)
         if row is not None and row.expires_at_s and self._unix_time_s() >= _end(row):
             return None
-        return kept.rights
+        return kept.authorizer
 
-    async def rights(self, secret: str) -> AclAuthorizer:
+    async def authorizer(self, secret: str) -> AclAuthorizer:
         """Return the token's permissions, querying a server if necessary. Raises UnknownToken or an RPC error."""
         found = self.known(secret)
-        return CachedToken.made(await self._call(ResolveTokenCall(secret)), None).rights if found is None else found
+        return CachedToken.made(await self._call(ResolveTokenCall(secret)), None).authorizer if found is None else found
 
     def can_answer(self, call: ResolveTokenCall) -> bool:
         """Return True if this server can resolve the requested ACL token without asking the leader.

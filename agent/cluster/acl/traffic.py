@@ -24,18 +24,18 @@ _PLAIN = re.compile(r"\**|(?!.*[A-Za-z][a-z]{15})[A-Za-z][a-z]*(?:[-_.][a-z]+|[A
 
 
 def visible_listeners(
-    rights: AclAuthorizer, listeners: Iterable[ObservedListener], *, node: str = ""
+    authorizer: AclAuthorizer, listeners: Iterable[ObservedListener], *, node: str = ""
 ) -> tuple[ObservedListener, ...]:
     """Return the traffic recorded by sidecar listeners, hiding HTTP methods and paths from unauthorized callers.
 
     To see them, the caller needs `agent:write` on the node, or `service:write` or `intention:write` on the service.
     `node` is the node on which the traffic was recorded, or "" if the data may come from any node.
     """
-    if isinstance(rights, Recording):  # warn mode; asking would make `mesh acl suggest` propose write permissions
+    if isinstance(authorizer, Recording):  # warn mode; asking would make `mesh acl suggest` propose write permissions
         return tuple(listeners)
-    may_tap = rights.allows("agent", "write", node) if node else rights.allows_all("agent", "write")
+    may_tap = authorizer.allows("agent", "write", node) if node else authorizer.allows_all("agent", "write")
     return tuple(
-        one if may_tap or not one.http or _may_control(rights, one.service) else _without_paths(one)
+        one if may_tap or not one.http or _may_control(authorizer, one.service) else _without_paths(one)
         for one in listeners
     )
 
@@ -44,16 +44,18 @@ def _may_control(authorizer: AclAuthorizer, service: str) -> bool:
     return authorizer.allows("service", "write", service) or authorizer.allows("intention", "write", service)
 
 
-def may_see_routes(rights: AclAuthorizer, service: str) -> bool:
+def may_see_routes(authorizer: AclAuthorizer, service: str) -> bool:
     """Return whether the caller sees a service's paths, or reads the whole cluster, unlike a host or a service."""
-    return _sees_paths(rights, service) or (rights.allows_all("agent", "read") and rights.allows("operator", "read"))
+    return _sees_paths(authorizer, service) or (
+        authorizer.allows_all("agent", "read") and authorizer.allows("operator", "read")
+    )
 
 
-def visible_routes(rights: AclAuthorizer, service: str, rows: tuple[RouteCounts, ...]) -> tuple[RouteCounts, ...]:
+def visible_routes(authorizer: AclAuthorizer, service: str, rows: tuple[RouteCounts, ...]) -> tuple[RouteCounts, ...]:
     """Return a service's routes, with those that the caller may not see as one row. A reader sees the frequent ones."""
-    if _sees_paths(rights, service):
+    if _sees_paths(authorizer, service):
         return rows
-    is_reader = may_see_routes(rights, service)
+    is_reader = may_see_routes(authorizer, service)
     return sum_routes(rows, {row.key: _for_readers(row) if is_reader else OTHER for row in rows})
 
 
@@ -65,8 +67,12 @@ def _for_readers(row: RouteCounts) -> RouteKey:
     return method, "/".join(one if method == GRPC or _PLAIN.fullmatch(one) else "*" for one in path.split("/"))
 
 
-def _sees_paths(rights: AclAuthorizer, service: str) -> bool:
-    return isinstance(rights, Recording) or rights.allows_all("agent", "write") or _may_control(rights, service)
+def _sees_paths(authorizer: AclAuthorizer, service: str) -> bool:
+    return (
+        isinstance(authorizer, Recording)
+        or authorizer.allows_all("agent", "write")
+        or _may_control(authorizer, service)
+    )
 
 
 def _without_paths(listener: ObservedListener) -> ObservedListener:
@@ -78,30 +84,30 @@ def _without_paths(listener: ObservedListener) -> ObservedListener:
     return merge_listeners([replace(listener, edges=edges)])[0]
 
 
-def visible_nodes(rights: AclAuthorizer, nodes: Iterable[str]) -> tuple[str, ...]:
+def visible_nodes(authorizer: AclAuthorizer, nodes: Iterable[str]) -> tuple[str, ...]:
     """Return the sorted node names, with a placeholder for each node on which the caller lacks `node:read`.
 
     Such nodes are not dropped, because their number shows whether all agents contributed to a traffic report.
     """
-    return tuple(sorted(node if rights.allows("node", "read", node) else HIDDEN for node in nodes))
+    return tuple(sorted(node if authorizer.allows("node", "read", node) else HIDDEN for node in nodes))
 
 
-def visible_outdated(rights: AclAuthorizer, nodes: Iterable[NodeOutdated]) -> tuple[NodeOutdated, ...]:
+def visible_outdated(authorizer: AclAuthorizer, nodes: Iterable[NodeOutdated]) -> tuple[NodeOutdated, ...]:
     """Return the counts of outdated connections, without the names that the caller may not read."""
 
     def service(name: str) -> str:
-        return name if not name or rights.allows("service", "read", name) else HIDDEN
+        return name if not name or authorizer.allows("service", "read", name) else HIDDEN
 
-    sees_endpoints = rights.allows_all("node", "read")
+    sees_endpoints = authorizer.allows_all("node", "read")
     return tuple(
         NodeOutdated(
-            visible_nodes(rights, (node.node,))[0],
+            visible_nodes(authorizer, (node.node,))[0],
             tuple(
                 replace(
                     one,
                     service=service(one.service),
                     destination=service(one.destination),
-                    endpoint=one.endpoint if sees_endpoints and rights.allows_all("service", "read") else "",
+                    endpoint=one.endpoint if sees_endpoints and authorizer.allows_all("service", "read") else "",
                 )
                 for one in node.connections
             ),
@@ -111,16 +117,16 @@ def visible_outdated(rights: AclAuthorizer, nodes: Iterable[NodeOutdated]) -> tu
     )
 
 
-def visible_reports(rights: AclAuthorizer, reports: Iterable[TargetReport]) -> tuple[TargetReport, ...]:
+def visible_reports(authorizer: AclAuthorizer, reports: Iterable[TargetReport]) -> tuple[TargetReport, ...]:
     """Return traffic reports without the names of services, hosts and endpoints that the caller may not read.
 
     The request counts are unchanged, because canary analysis needs them.
     """
-    sees_endpoints = rights.allows_all("node", "read")  # an endpoint does not name its node
+    sees_endpoints = authorizer.allows_all("node", "read")  # an endpoint does not name its node
     visible = []
     for report in reports:
-        sees_caller = rights.allows("service", "read", report.caller)
-        sees_worker = sees_caller and rights.allows("node", "read", report.worker.partition(" ")[0])
+        sees_caller = authorizer.allows("service", "read", report.caller)
+        sees_worker = sees_caller and authorizer.allows("node", "read", report.worker.partition(" ")[0])
         visible.append(
             replace(
                 report,

@@ -71,7 +71,7 @@ class AuthorizerLookup:
         found = self._resolver.known(principal.token)
         return self.usage.recording(found) if found is not None and mode == "warn" else found
 
-    async def rights(self, principal: Principal) -> AclAuthorizer:
+    async def authorizer(self, principal: Principal) -> AclAuthorizer:
         """Return the permissions of `principal`, querying a server if necessary.
 
         Raises UnknownToken if ACLs are enforced and the token does not exist, and an RPC error if the lookup fails.
@@ -81,7 +81,7 @@ class AuthorizerLookup:
             return found
         assert principal.token is not None, "permissions of a principal without a token are always known"
         try:
-            authorizer = await self._resolver.rights(principal.token)
+            authorizer = await self._resolver.authorizer(principal.token)
         except UnknownToken:
             if self._resolver.mode == "deny":
                 raise
@@ -138,61 +138,61 @@ class Guard:
         authorizer = self._lookup.known(principal)
         return ALLOW_ALL if authorizer is None and type(asked) in OPEN else authorizer
 
-    async def rights(self, principal: Principal, asked: object) -> AclAuthorizer:
+    async def authorizer(self, principal: Principal, asked: object) -> AclAuthorizer:
         """Return the permissions of `principal` for the request `asked`, querying a server if necessary.
 
         Raises UnknownToken if the token does not exist, and an RPC error if the lookup fails.
         """
         authorizer = self.known(principal, asked)
-        return await self._lookup.rights(principal) if authorizer is None else authorizer
+        return await self._lookup.authorizer(principal) if authorizer is None else authorizer
 
-    def refusal(self, rights: AclAuthorizer, command: Command) -> CommandResult | None:
+    def refusal(self, authorizer: AclAuthorizer, command: Command) -> CommandResult | None:
         """Check a write command against the caller's permissions, and return None if it is allowed.
 
         If the command is a transaction with denied operations, return a failed transaction result that lists them. For
         any other denied command, raise PermissionDenied.
         """
-        if rights is ALLOW_ALL:
+        if authorizer is ALLOW_ALL:
             return None
         if isinstance(command, Transaction):
-            denied = commands.denied_operations(self._store, rights, command.operations)
+            denied = commands.denied_operations(self._store, authorizer, command.operations)
             return failed_transaction(denied) if denied else None
         if isinstance(command, EntriesApply):
-            written, command = command.written, without_resources(self._store.config.rows, rights, command)
-            require_backends(self._store, rights, written)
-        commands.require_write(self._store, rights, command)
+            written, command = command.written, without_resources(self._store.config.rows, authorizer, command)
+            require_backends(self._store, authorizer, written)
+        commands.require_write(self._store, authorizer, command)
         if isinstance(command, ConfigEntrySet):
-            require_redirects(self._store.config.rows, rights, (command.entry,))
+            require_redirects(self._store.config.rows, authorizer, (command.entry,))
         return None
 
-    def admit(self, rights: AclAuthorizer, command: Command) -> Command | CommandResult:
+    def admit(self, authorizer: AclAuthorizer, command: Command) -> Command | CommandResult:
         """Authorize a write and return the command to append to the Raft log. Raises PermissionDenied if it is denied.
 
         If nothing should be appended, as for a transaction with denied operations, return the result to send to the
         caller instead.
         """
-        return self.refusal(rights, command) or command_to_append(self._store, rights, command)
+        return self.refusal(authorizer, command) or command_to_append(self._store, authorizer, command)
 
-    def seen_of_result(self, rights: AclAuthorizer, result: CommandResult) -> CommandResult:
+    def seen_of_result(self, authorizer: AclAuthorizer, result: CommandResult) -> CommandResult:
         """Remove the data that the caller may not read from a transaction's result."""
-        if rights is ALLOW_ALL or not isinstance(result, Applied) or result.transaction is None:
+        if authorizer is ALLOW_ALL or not isinstance(result, Applied) or result.transaction is None:
             return result
-        return Applied(result.index, result.ok, results.filter_transaction_result(rights, result.transaction))
+        return Applied(result.index, result.ok, results.filter_transaction_result(authorizer, result.transaction))
 
-    def require_call(self, rights: AclAuthorizer, call: Call[Any]) -> None:
+    def require_call(self, authorizer: AclAuthorizer, call: Call[Any]) -> None:
         """Raise PermissionDenied unless the caller may make this RPC call."""
-        if rights is not ALLOW_ALL:
-            permissions.require_call(self._store, rights, call)
+        if authorizer is not ALLOW_ALL:
+            permissions.require_call(self._store, authorizer, call)
 
     def require_relayed(self, call: Call[Any], datacenter: str) -> None:
         """Raise PermissionDenied if ACLs are off, and the call would have to come from a server's own API."""
         if self._lookup.is_off:
             deny_if_server_only(call, datacenter)
 
-    def require_read(self, rights: AclAuthorizer, query: ReadQuery[object]) -> None:
+    def require_read(self, authorizer: AclAuthorizer, query: ReadQuery[object]) -> None:
         """Raise PermissionDenied if the caller may not run this query, whatever its result would be."""
-        if rights is not ALLOW_ALL:
-            self._require_read(rights, query)
+        if authorizer is not ALLOW_ALL:
+            self._require_read(authorizer, query)
 
     def _require_read(self, authorizer: AclAuthorizer, query: ReadQuery[object]) -> None:
         if self._key_lists and isinstance(query, ListKv | ListKvKeys):
@@ -200,57 +200,57 @@ class Guard:
         results.require_read(authorizer, query)
 
     def seen[QueryResultT](
-        self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> IndexedResult[QueryResultT]:
         """Return the query result `answer` without the items that the caller's permissions do not allow it to read.
 
         Raises PermissionDenied if the caller may not run the query at all.
         """
-        if rights is ALLOW_ALL:
+        if authorizer is ALLOW_ALL:
             return answer
         value: Any = answer.value
-        if isinstance(query, ListServices) and selectors.selects_by_hidden_nodes(rights, query):
-            value = selectors.services_on_visible_nodes(self._store, rights, query)
-        kept = self._visible(rights, query, value)
+        if isinstance(query, ListServices) and selectors.selects_by_hidden_nodes(authorizer, query):
+            value = selectors.services_on_visible_nodes(self._store, authorizer, query)
+        kept = self._visible(authorizer, query, value)
         whole = selectors.without_selectors(query)
-        if results.hides_peer(rights, query):
+        if results.hides_peer(authorizer, query):
             is_less = True
-        elif whole is None or isinstance(rights, Recording):  # warn mode hides nothing, and would record more reads
+        elif whole is None or isinstance(authorizer, Recording):  # warn mode hides nothing, and would record more reads
             is_less = kept is not value and not isinstance(query, results.ONLY_SECRETS_HIDDEN)
         else:
             rows = queries.run(self._store, whole).value
-            is_less = self._visible(rights, whole, rows) is not rows
+            is_less = self._visible(authorizer, whole, rows) is not rows
         return _filtered_result(answer, kept, is_less=is_less)
 
     def is_slow[QueryResultT](
-        self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> bool:
         """Return True if `seen` would take too long for the event loop, so that `seen_in_slices` must be used."""
-        return rights is not ALLOW_ALL and sliced_results.is_large(self._store, rights, query, answer.value)
+        return authorizer is not ALLOW_ALL and sliced_results.is_large(self._store, authorizer, query, answer.value)
 
     async def seen_in_slices[QueryResultT](
-        self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> IndexedResult[QueryResultT]:
-        """Return the result of `seen`. A large result is filtered in slices, once for all callers with these rights."""
-        if not self.is_slow(rights, query, answer):
-            return self.seen(rights, query, answer)
-        self._require_read(rights, query)
+        """Return the result of `seen`. A large result is filtered in slices, once for each authorizer."""
+        if not self.is_slow(authorizer, query, answer):
+            return self.seen(authorizer, query, answer)
+        self._require_read(authorizer, query)
         value = answer.value
         kept, is_less = await self._shared.result(
-            (encode(query), id(value), id(rights), answer.meta.index),
-            lambda: run_sliced(sliced_results.filter_result(self._store, rights, query, value)),
-            pinned=(value, rights),
+            (encode(query), id(value), id(authorizer), answer.meta.index),
+            lambda: run_sliced(sliced_results.filter_result(self._store, authorizer, query, value)),
+            pinned=(value, authorizer),
         )
         return _filtered_result(answer, kept, is_less=is_less)
 
     def seen_in_steps[QueryResultT](
-        self, rights: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
+        self, authorizer: AclAuthorizer, query: ReadQuery[QueryResultT], answer: IndexedResult[QueryResultT]
     ) -> Sliced[IndexedResult[QueryResultT]]:
         """Return the result of `seen`, in steps if it is large, for a caller that is itself a sliced computation."""
-        if not self.is_slow(rights, query, answer):
-            return self.seen(rights, query, answer)
-        self._require_read(rights, query)
-        kept, is_less = yield from sliced_results.filter_result(self._store, rights, query, answer.value)
+        if not self.is_slow(authorizer, query, answer):
+            return self.seen(authorizer, query, answer)
+        self._require_read(authorizer, query)
+        kept, is_less = yield from sliced_results.filter_result(self._store, authorizer, query, answer.value)
         return _filtered_result(answer, kept, is_less=is_less)
 
     def _visible[QueryResultT](

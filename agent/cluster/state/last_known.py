@@ -60,7 +60,7 @@ class LocalKnowledge(Protocol):
     def note_reader(self, token: str) -> None:
         """Keep the permissions of a token, with which a lookup has succeeded."""
 
-    def rights(self, token: str) -> AclAuthorizer | None:
+    def authorizer(self, token: str) -> AclAuthorizer | None:
         """Return a token's last known permissions, or None if it must get no stored result."""
 
     def has_ended(self, token: str) -> bool:
@@ -392,7 +392,7 @@ class LastKnown:
         result = self._results.find(query)
         if result is None or not (result.has_value and lookup.max_age_s) or self.contact.is_rejected:
             return ""
-        if self.rights(lookup) is None:
+        if self.authorizer(lookup) is None:
             return ""
         age_s = self._age_s(result)
         if trio.current_time() - result.lost_at >= self._tolerance_s:
@@ -410,9 +410,9 @@ class LastKnown:
             )
         return None
 
-    def rights(self, lookup: Lookup) -> AclAuthorizer | None:
+    def authorizer(self, lookup: Lookup) -> AclAuthorizer | None:
         """Return a caller's last known permissions, or None if it must get no stored result."""
-        return ALLOW_ALL if lookup.token is None else self._host.rights(lookup.token)
+        return ALLOW_ALL if lookup.token is None else self._host.authorizer(lookup.token)
 
     async def _wait_for_stored(
         self, query: ReadQuery[object], options: ReadOptions, lookup: Lookup, until: float
@@ -421,11 +421,11 @@ class LastKnown:
         if options.min_index and until > trio.current_time():
             until = trio.current_time() + with_jitter(until - trio.current_time(), self._rng)
         while self._objection(query, lookup) is None:
-            result, rights = self._results.find(query), self.rights(lookup)
+            result, authorizer = self._results.find(query), self.authorizer(lookup)
             assert result is not None, "otherwise there is an objection"
-            assert rights is not None, "likewise"
+            assert authorizer is not None, "likewise"
             former, result.used_at = result.index, trio.current_time()
-            answer = result.answer(query, rights, self._host.view(), options.min_index)
+            answer = result.answer(query, authorizer, self._host.view(), options.min_index)
             if result.index != former:
                 self._save(result, "rule")
             if answer.meta.index > options.min_index or trio.current_time() >= until:

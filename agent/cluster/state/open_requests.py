@@ -27,22 +27,22 @@ type Token = str | None
 class Grant(NamedTuple):
     """The result of looking up an ACL token's permissions at one moment.
 
-    The field `rights` holds the permissions, or None if the token does not exist or the lookup failed. The field
+    The field `authorizer` holds the permissions, or None if the token does not exist or the lookup failed. The field
     `failure` holds the error of a failed lookup.
     """
 
     secret: str
-    rights: AclAuthorizer | None
+    authorizer: AclAuthorizer | None
     failure: MeshError | None = None
 
     def __repr__(self) -> str:
-        return f"Grant(rights={self.rights!r})"
+        return f"Grant(authorizer={self.authorizer!r})"
 
     def require(self) -> AclAuthorizer:
         """Return the token's permissions. If the token could not be resolved, raise that error (e.g. UnknownToken)."""
-        if self.rights is None:
+        if self.authorizer is None:
             raise self.failure or UnknownToken()
-        return self.rights
+        return self.authorizer
 
 
 class _Group:
@@ -133,7 +133,7 @@ class OpenRequests:
             return known
         secret, changes = self._secret(token), self._changes
         try:
-            return Grant(secret, await self._lookup.rights(Principal(secret)))
+            return Grant(secret, await self._lookup.authorizer(Principal(secret)))
         except UnknownToken:
             return Grant(secret, None)
         except MeshError as error:
@@ -179,7 +179,7 @@ class OpenRequests:
             if results and grant == former:
                 return results[0]
             wait_s = until - trio.current_time()
-            if results or grant.rights is None or wait_s <= NO_WAIT_S:
+            if results or grant.authorizer is None or wait_s <= NO_WAIT_S:
                 return await read(NO_WAIT_S)
 
 

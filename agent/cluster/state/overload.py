@@ -50,16 +50,16 @@ class OverloadProtection:
     """An agent's admission of its callers' reads. Writes and the agents' own reads do not pass through it."""
 
     def __init__(
-        self, mode: LimitMode, metrics: Metrics, rights_of: Callable[[Principal], AclAuthorizer | None]
+        self, mode: LimitMode, metrics: Metrics, authorizer_of: Callable[[Principal], AclAuthorizer | None]
     ) -> None:
-        """Create the protection. `rights_of` returns a caller's permissions if they are known without an RPC."""
+        """Create the protection. `authorizer_of` returns a caller's permissions if they are known without an RPC."""
         self.mode = mode
         self.budgets = Budgets()
         self.is_active = False
         """True if a read could be rejected. While it is false, cheap reads may bypass this object."""
         self._slots = ReadSlots()
         self._metrics = metrics
-        self._authorizer_of = rights_of
+        self._authorizer_of = authorizer_of
         self._repeats = RepeatedLog(_LOG)
         self._labelled: set[tuple[Reader, str]] = set()
         self._throttled: dict[tuple[Reader, str], tuple[int, float]] = {}  # count and latest time, oldest first

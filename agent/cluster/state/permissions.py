@@ -103,12 +103,12 @@ from mesh.state.store import Store
 from mesh.subscriptions.propagation import require_writer
 
 
-def require_call(store: Store, rights: AclAuthorizer, call: Call[Any]) -> None:
+def require_call(store: Store, authorizer: AclAuthorizer, call: Call[Any]) -> None:
     """Raise PermissionDenied unless the caller may make this RPC call.
 
     Queries and write commands for the replicated state are not checked here, but in `agent.cluster.state.guard`.
     """
-    _RULES[type(call)](store, rights, call)
+    _RULES[type(call)](store, authorizer, call)
 
 
 def _allow_all(_: Store, __: AclAuthorizer, ___: object) -> None:

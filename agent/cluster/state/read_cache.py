@@ -172,7 +172,7 @@ class ReadCache:
 
     @staticmethod
     def _authorizer[QueryResultT](guard: Guard, token: str, query: ReadQuery[QueryResultT]) -> Awaitable[AclAuthorizer]:
-        return guard.rights(Principal(token or guard.default_token()), query)
+        return guard.authorizer(Principal(token or guard.default_token()), query)
 
     async def _is_authorized_remotely(self, datacenter: str) -> bool:
         """Return True if `datacenter` is a remote datacenter with ACLs enabled.

@@ -36,6 +36,7 @@ class ApiRequest:
     """An API request. `path` is raw, as received. `captures` are percent-decoded once, after route matching."""
 
     __slots__ = (
+        "authorizer",
         "body",
         "body_file",
         "captures",
@@ -47,7 +48,6 @@ class ApiRequest:
         "on_denial",
         "params",
         "path",
-        "rights",
         "token",
     )  # fmt: skip
 
@@ -76,7 +76,7 @@ class ApiRequest:
         self.client_address = client_address
         self.token = token
         self.is_from_users_port = is_from_users_port
-        self.rights: AclAuthorizer = ALLOW_ALL  # the caller's permissions, for handlers that authorize
+        self.authorizer: AclAuthorizer = ALLOW_ALL  # the caller's permissions, for handlers that authorize
         self.on_denial: Callable[[ApiRequest, MeshError], MeshError] | None = None  # returns the error to send
 
     def with_params(self, params: Params) -> ApiRequest:

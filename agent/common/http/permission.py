@@ -2,7 +2,7 @@
 
 Servers authorize access to the cluster's state (`agent.cluster.state.guard`); for those routes the declaration
 documents what they require. The agent authorizes all other routes: either before the handler runs, by a name in the
-path, or in the handler, with `request.rights`.
+path, or in the handler, with `request.authorizer`.
 """
 
 import json
@@ -65,7 +65,7 @@ def by_agent(resource: Resource, access: Access, name: str = "") -> Permission:
 
 
 def by_handler(resource: Resource, access: Access, without: Without = "refused") -> Permission:
-    """Declare a permission that the handler must check, with `request.rights`."""
+    """Declare a permission that the handler must check, with `request.authorizer`."""
     return Permission((Need(resource, access),), "handler", without)
 
 
@@ -100,7 +100,7 @@ class Precheck(NamedTuple):
     @classmethod
     def any_of(cls, *resources: Resource) -> Precheck:
         """Return the precheck for a write whose object only the handler can find."""
-        return cls(resources, lambda _rights, _request: None)
+        return cls(resources, lambda _authorizer, _request: None)
 
 
 def peek(request: ApiRequest, field: str) -> str:

@@ -26,7 +26,7 @@ from mesh.rules.resources.names import is_external_host
 _UNKNOWN_MAX: Final = 20  # names that get a hint; each is compared with all services
 
 
-async def read_bypasses(backend: Backend, rights: AclAuthorizer, names: Iterable[str]) -> dict[str, Bypass]:
+async def read_bypasses(backend: Backend, authorizer: AclAuthorizer, names: Iterable[str]) -> dict[str, Bypass]:
     """Return the bypasses of these services, or of all for `*`, as far as the caller may read the services."""
     wanted, options = set(map(fold, names)), ReadOptions()
     if len(wanted) > 1 or WILDCARD in wanted:
@@ -40,12 +40,12 @@ async def read_bypasses(backend: Backend, rights: AclAuthorizer, names: Iterable
     linked = {name for entry in entries if fold(entry.name) in gateways for name in linked_services(entry)}
     found = await offload({}, lambda: find_bypasses(services, linked), rows=len(services))
     names = found if WILDCARD in wanted else found.keys() & wanted
-    return {name: found[name] for name in sorted(names) if rights.actual.allows("service", "read", name)}
+    return {name: found[name] for name in sorted(names) if authorizer.actual.allows("service", "read", name)}
 
 
-async def unregistered(backend: Backend, rights: AclAuthorizer, names: Collection[str]) -> dict[str, str]:
+async def unregistered(backend: Backend, authorizer: AclAuthorizer, names: Collection[str]) -> dict[str, str]:
     """Return a message for each name that no service has. A caller that cannot read all services gets none."""
-    if not names or not rights.actual.allows_all("service", "read"):
+    if not names or not authorizer.actual.allows_all("service", "read"):
         return {}
     known = {fold(name): name for name in (await backend.read(ListServices(), ReadOptions())).value}
     found: dict[str, str] = {}
@@ -55,7 +55,7 @@ async def unregistered(backend: Backend, rights: AclAuthorizer, names: Collectio
 
 
 async def intention_findings(
-    backend: Backend, rights: AclAuthorizer, intentions: Sequence[Intention], default_allow: DefaultAllow
+    backend: Backend, authorizer: AclAuthorizer, intentions: Sequence[Intention], default_allow: DefaultAllow
 ) -> list[Finding]:
     """Check intentions. Under a default deny, an allow also suggests that other callers are kept out."""
     found = [
@@ -63,7 +63,7 @@ async def intention_findings(
         for rule in intentions
         for text in intention_slips(rule)
     ]
-    bypasses = await read_bypasses(backend, rights, {rule.destination for rule in intentions})
+    bypasses = await read_bypasses(backend, authorizer, {rule.destination for rule in intentions})
     # The destination `*` is not meant for pods outside the mesh.
     exposed = {name for name, bypass in bypasses.items() if bypass.cause != "unmeshed-pods"}
     by_default = bypasses if bypasses and not await is_allowed_by_default(default_allow) else ()
@@ -88,16 +88,16 @@ async def intention_findings(
 
 
 async def write_findings(
-    backend: Backend, rights: AclAuthorizer, written: Sequence[Intention], default_allow: DefaultAllow
+    backend: Backend, authorizer: AclAuthorizer, written: Sequence[Intention], default_allow: DefaultAllow
 ) -> list[Finding]:
     """Return the findings for the notes of a write.
 
     Unlike `intention_findings`, they include the unregistered names of a deny. Later, such a name may be an idle job.
     """
-    found = await intention_findings(backend, rights, written, default_allow)
+    found = await intention_findings(backend, authorizer, written, default_allow)
     named = [(rule, name) for rule in filter(_restricts, written) for name in (rule.source, rule.destination)]
     services = {name for _, name in named if is_certified_name(name) and not is_external_host(name)}
-    unknown = await unregistered(backend, rights, services)
+    unknown = await unregistered(backend, authorizer, services)
     found += (
         Finding.of(kinds.UNREGISTERED_SERVICE, unknown[name], "", intentions_ref(rule.destination), qualifier=name)
         for rule, name in named

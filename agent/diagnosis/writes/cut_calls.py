@@ -56,7 +56,7 @@ class CutCalls:
 
     async def blocked_egress(self, request: ApiRequest, proposal: Proposal) -> list[str]:
         """Return the warnings about the calls to external hosts that a proposal blocks."""
-        if not proposal.may_block_egress or not request.rights.actual.allows_all("service", "read"):
+        if not proposal.may_block_egress or not request.authorizer.actual.allows_all("service", "read"):
             return []
         with trio.move_on_after(_CHECK_S_MAX), suppress(MeshError):
             return await self._evaluate_egress(request, proposal)
@@ -67,7 +67,7 @@ class CutCalls:
         with trio.move_on_after(_GATHER_S_MAX) as gathering:
             if len(self._members()) <= _AGENTS_MAX:
                 signals = (await backend.ask(EdgesGatherCall(1.0, signals=MetricsRequest(egress=True)))).signals
-        pairs, _ = await read_pairs(backend, request.rights.actual, ListPairsCall(days=_DAYS, only_external=True))
+        pairs, _ = await read_pairs(backend, request.authorizer.actual, ListPairsCall(days=_DAYS, only_external=True))
         oldest_s = self._unix_time_s() - (_DAYS + 1) * DAY_S
         rows = with_stored((signals and signals.egress) or (), pairs)
         calls = [row.key for row in rows if row.key.outcome in ("listed", "unlisted") and row.last_at_s >= oldest_s]
@@ -92,7 +92,7 @@ class CutCalls:
         return [_NOT_COMPARED]
 
     async def _denied(self, request: ApiRequest, proposal: Proposal) -> list[str]:
-        if not proposal.may_deny or not request.rights.actual.allows_all("service", "read"):
+        if not proposal.may_deny or not request.authorizer.actual.allows_all("service", "read"):
             return []
         with trio.move_on_after(_CHECK_S_MAX), suppress(MeshError):
             return await self._evaluate(request, proposal)
@@ -110,7 +110,9 @@ class CutCalls:
                 )
         active = (listener for listener in (gathered.listeners if gathered else ()) if listener.edges)
         listeners = [listener for listener in active if affected.includes(listener.service)]
-        rows, _ = await read_pairs(backend, request.rights.actual, ListPairsCall(days=_DAYS, observers=affected.listed))
+        rows, _ = await read_pairs(
+            backend, request.authorizer.actual, ListPairsCall(days=_DAYS, observers=affected.listed)
+        )
         pairs = [row for row in rows if affected.includes(row[0].observer)]
         found = [_INCOMPLETE] if gathering.cancelled_caught else []
         if not (listeners or pairs):

@@ -163,7 +163,7 @@ class GatewayTokens:
         for secret in sorted(secrets):
             grant = await requests.grant(secret)
             watches.enter_context(requests.watch(secret, grant, lambda _grant: self._stale.set()))
-            if grant.rights is None and (grant.failure is None or secret in self._lost):
+            if grant.authorizer is None and (grant.failure is None or secret in self._lost):
                 lost.add(secret)
         if lost != self._lost:
             self._lost = lost

@@ -56,26 +56,26 @@ class DenialMonitor:
 
     def note_registration(self, secret: str, services: Iterable[Service]) -> None:
         """Note that a token has registered these services. Its permissions are cached, unless no server responds."""
-        if secret and (grant := self._requests.cached_grant(secret)) and grant.rights:
-            self._set_rights(secret, grant.rights, map(name_of, services))
+        if secret and (grant := self._requests.cached_grant(secret)) and grant.authorizer:
+            self._set_authorizer(secret, grant.authorizer, map(name_of, services))
 
     def _look_up(self, secret: str) -> None:
-        if (grant := self._requests.cached_grant(secret)) and grant.rights:
-            self._set_rights(secret, grant.rights)
+        if (grant := self._requests.cached_grant(secret)) and grant.authorizer:
+            self._set_authorizer(secret, grant.authorizer)
             return
         self._pending[secret] = None
         if len(self._pending) > PENDING_MAX:
             del self._pending[next(iter(self._pending))]
         self._has_pending.set()
 
-    def _set_rights(self, secret: str, rights: AclAuthorizer, registered: Iterable[str] = ()) -> None:
-        if rights is ALLOW_ALL:  # ACLs are off
+    def _set_authorizer(self, secret: str, authorizer: AclAuthorizer, registered: Iterable[str] = ()) -> None:
+        if authorizer is ALLOW_ALL:  # ACLs are off
             return
         if len(self._seen) >= SEEN_MAX:
             self._seen.clear()
         self._seen.add(secret)
         former = self._services.owners.get(digest := secret_digest(secret))
-        owner = owner_of(rights.actual, (*registered, *(former.services if former else ())))
+        owner = owner_of(authorizer.actual, (*registered, *(former.services if former else ())))
         if owner is not None and owner != former:
             self._services.set_owner(digest, owner)
             self.stored.put(_KEY, dict(self._services.owners), "setting")
@@ -110,8 +110,8 @@ class DenialMonitor:
                 self._has_pending = trio.Event()
                 while self._pending:
                     secret, _ = self._pending.popitem()
-                    if rights := (await self._requests.grant(secret)).rights:
-                        self._set_rights(secret, rights)
+                    if authorizer := (await self._requests.grant(secret)).authorizer:
+                        self._set_authorizer(secret, authorizer)
                     else:
                         await trio.sleep(LOOKUP_PAUSE_S)
 

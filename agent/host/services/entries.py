@@ -33,21 +33,23 @@ SCRIPTS_DISABLED: dict[Source, str] = {
 class ServiceEntry(msgspec.Struct, frozen=True):
     """A service that is registered on this agent.
 
-    `rights` is the set of permissions of the ACL token that registered the service. It is not stored on disk, so it is
+    `authorizer` has the permissions of the ACL token that registered the service. It is not stored on disk, so it is
     None after a restart.
     """
 
     stored: StoredService
     source: Source
-    rights: AclAuthorizer | None = None
+    authorizer: AclAuthorizer | None = None
 
-    def granted(self, grant: Grant, rights: AclAuthorizer | None = None) -> ServiceEntry:
+    def granted(self, grant: Grant, authorizer: AclAuthorizer | None = None) -> ServiceEntry:
         """Return a copy of this entry that records the permissions of the ACL token that registered the service.
 
-        `grant` is the summary of the token's host-level permissions, which is stored on disk. `rights`, if given, is
-        the token's full set of permissions, which is kept only in memory.
+        `grant` is the summary of the token's host-level permissions, which is stored on disk. `authorizer`, if given,
+        has the token's full set of permissions, which is kept only in memory.
         """
-        return ServiceEntry(replace(self.stored, grant=grant), self.source, rights.actual if rights else self.rights)
+        return ServiceEntry(
+            replace(self.stored, grant=grant), self.source, authorizer.actual if authorizer else self.authorizer
+        )
 
     def continuing(self, former: ServiceEntry | None) -> ServiceEntry:
         """Return this entry with the `Service` object of the former one, if a workload's new run changes only checks.
@@ -114,7 +116,7 @@ def service_tenant(entry: ServiceEntry) -> Tenant:
     """
     stored = entry.stored
     grant = stored.grant or (Grant() if stored.token else UNLIMITED)
-    return Tenant(stored.service, stored.checks, grant, stored.token, entry.rights)
+    return Tenant(stored.service, stored.checks, grant, stored.token, entry.authorizer)
 
 
 def check_tenant(entry: CheckEntry, service: Tenant | None) -> Tenant | None:
@@ -125,7 +127,7 @@ def check_tenant(entry: CheckEntry, service: Tenant | None) -> Tenant | None:
     if entry.with_service or service is None:
         return None
     if entry.grant is None:  # its token's permissions are unknown
-        return replace(service, checks=(entry.definition,), rights=None, is_check=True)
+        return replace(service, checks=(entry.definition,), authorizer=None, is_check=True)
     return Tenant(service.service, (entry.definition,), entry.grant, is_check=True)
 
 

@@ -116,8 +116,10 @@ class HostKnowledge:
         if self._are_acls_enforced():
             self._tokens.add_reader(token or self._default_token())
 
-    def rights(self, token: str) -> AclAuthorizer | None:
-        return self._tokens.reader_rights(token or self._default_token()) if self._are_acls_enforced() else ALLOW_ALL
+    def authorizer(self, token: str) -> AclAuthorizer | None:
+        return (
+            self._tokens.reader_authorizer(token or self._default_token()) if self._are_acls_enforced() else ALLOW_ALL
+        )
 
     def has_ended(self, token: str) -> bool:
         return self._are_acls_enforced() and self._tokens.has_ended(token or self._default_token())
@@ -126,7 +128,7 @@ class HostKnowledge:
         """Return the rules by which the stored tokens may make lookups while no server responds."""
 
         def stored(secret: str) -> AclAuthorizer | None:
-            return self.rights(secret) if is_enabled() and not self.contact.is_rejected else None
+            return self.authorizer(secret) if is_enabled() and not self.contact.is_rejected else None
 
         return Fallback(
             contact=lambda: self.contact,

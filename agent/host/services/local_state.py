@@ -329,7 +329,7 @@ class LocalState:
         source: Source = "api",
         replace_checks: bool = False,
         token: str = "",
-        rights: AclAuthorizer = ALLOW_ALL,
+        authorizer: AclAuthorizer = ALLOW_ALL,
         gateway_token: str = "",
         arrived_at_s: float = 0.0,
     ) -> None:
@@ -354,9 +354,10 @@ class LocalState:
             services, checks, gone = self._planner.plan(
                 definition, source, token, registrant, arrived_at_s, replace_checks=replace_checks
             )
-            grant, widened = self.tenants.authorize([service_tenant(one) for one in services.values()], rights)
+            grant, widened = self.tenants.authorize([service_tenant(one) for one in services.values()], authorizer)
             services = {
-                key: entry.granted(grant, rights).continuing(self._services.get(key)) for key, entry in services.items()
+                key: entry.granted(grant, authorizer).continuing(self._services.get(key))
+                for key, entry in services.items()
             }
             services |= {key: self._services[key].granted(wider) for key, wider in widened.items()}
             changes = [change for entry in services.values() for change in self._service_changes(entry)]
@@ -481,7 +482,7 @@ class LocalState:
     # -- checks
 
     async def add_check(
-        self, definition: CheckDefinition, *, source: Source = "api", rights: AclAuthorizer = ALLOW_ALL
+        self, definition: CheckDefinition, *, source: Source = "api", authorizer: AclAuthorizer = ALLOW_ALL
     ) -> None:
         """Register or update a check separately from its service. An existing check keeps its status by default.
 
@@ -500,9 +501,9 @@ class LocalState:
                 raise LimitExceeded(f"this agent has reached its limit of {CHECKS_MAX} checks; deregister some first")
             earlier = self._checks.get(key)
             for one in (definition, earlier.definition) if earlier else (definition,):
-                self.tenants.require_service(one.service_id, rights)
+                self.tenants.require_service(one.service_id, authorizer)
             self._redirected_ports.refresh()
-            grant = self.tenants.authorize_check(definition, service, rights)
+            grant = self.tenants.authorize_check(definition, service, authorizer)
             entry = replace(self._checks.new_entry(definition, service, source, with_service=False), grant=grant)
             changes = self._check_changes(key, entry)
             owner = self._without_check(earlier) if earlier else None

@@ -95,7 +95,7 @@ class ProxyOwners:
             _LOG.error("the file %s is invalid, so %s: %s", path, if_invalid, error)
             return None
 
-    async def assign(self, proxy_id: str, owner: Owner, rights: AclAuthorizer, token: str) -> bool:
+    async def assign(self, proxy_id: str, owner: Owner, authorizer: AclAuthorizer, token: str) -> bool:
         """Take a proxy over from the workers, or give it back. `token` is the secret of the caller's ACL token.
 
         Return whether the owner has changed. Raises NotFound, PermissionDenied, InvalidRequest or StorageFailed.
@@ -104,7 +104,7 @@ class ProxyOwners:
             service = self._state.service(proxy_id)
             if service is None:
                 raise unknown_service(proxy_id)
-            rights.require("service", "write", service.service if service.proxy is None else name_of(service))
+            authorizer.require("service", "write", service.service if service.proxy is None else name_of(service))
             if service.proxy is None:
                 raise InvalidRequest(f"the service {proxy_id} is neither a sidecar nor a gateway")
             if self.is_external(proxy_id) == (owner == "external"):
@@ -120,7 +120,7 @@ class ProxyOwners:
                 )
             key, taken = fold(proxy_id), {}
             if owner == "external":
-                self._require_keys(service, rights, token)
+                self._require_keys(service, authorizer, token)
                 taken = {key: (name_of(service), service.kind)}
             await self._save({one: kept for one, kept in self._takeovers.items() if one != key} | taken)
             self._takeovers.pop(key, None)

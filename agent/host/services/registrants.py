@@ -49,7 +49,7 @@ class _Registrant(msgspec.Struct, frozen=True, kw_only=True):
 _REGISTRANTS: Final[Codec[dict[bytes, _Registrant]]] = Codec(dict[bytes, _Registrant])
 
 
-class _StoredRights(AclAuthorizer):
+class _StoredAuthorizer(AclAuthorizer):
     """A token's last known permissions, which suffice only for the services in `names`."""
 
     names: tuple[str, ...] = ()
@@ -69,7 +69,7 @@ class Registrants:
         self.stored = stored
         self._backend, self._unix_time_s, self._is_enabled = backend, unix_time_s, is_enabled
         self._tokens: dict[bytes, _Registrant] = {}
-        self._reader_rights: dict[bytes, AclAuthorizer] = {}
+        self._reader_authorizers: dict[bytes, AclAuthorizer] = {}
         self._stale = trio.Event()
 
     async def load(self) -> None:
@@ -101,14 +101,14 @@ class Registrants:
         if len(digests) > count_max:
             del self._tokens[min(digests, key=lambda key: not self._tokens[key].is_deleted)]
 
-    def reader_rights(self, secret: str) -> AclAuthorizer | None:
+    def reader_authorizer(self, secret: str) -> AclAuthorizer | None:
         """Return a token's last known permissions, unless it has expired. The caller applies the outage tolerance."""
         token = self._tokens.get(digest := secret_digest(secret or ANONYMOUS_SECRET))
         if token is None or token.confirmed is None or 0 < token.confirmed.expires_at_s <= self._unix_time_s():
             return None
-        if digest not in self._reader_rights:
-            self._reader_rights[digest] = CachedToken.made(token.confirmed.token, None).rights
-        return self._reader_rights[digest]
+        if digest not in self._reader_authorizers:
+            self._reader_authorizers[digest] = CachedToken.made(token.confirmed.token, None).authorizer
+        return self._reader_authorizers[digest]
 
     def has_ended(self, secret: str) -> bool:
         """Return whether a token was deleted or has expired, while no leader can be asked."""
@@ -121,19 +121,21 @@ class Registrants:
         """Return the rules by which the stored tokens may write registrations while the host is cut off."""
         return Fallback(
             contact=lambda: self.stored.contact,
-            stored=lambda secret: None if self.stored.contact.is_rejected else self.rights(secret),
+            stored=lambda secret: None if self.stored.contact.is_rejected else self.authorizer(secret),
             after_wait=lambda secret, earlier: None if self.has_ended(secret) else earlier,
             has_ended=self.has_ended,
         )
 
-    def rights(self, secret: str) -> AclAuthorizer | None:
+    def authorizer(self, secret: str) -> AclAuthorizer | None:
         token = self._tokens.get(secret_digest(secret or ANONYMOUS_SECRET), _Registrant())
         if not token.confirmed or self._unix_time_s() >= token.confirmed.tolerated_until_s:
             return None
         known = token.confirmed.token
-        rights = _StoredRights(known.rules, accessor=known.accessor, default=known.default, addresses=known.addresses)
-        rights.names = token.names
-        return rights
+        authorizer = _StoredAuthorizer(
+            known.rules, accessor=known.accessor, default=known.default, addresses=known.addresses
+        )
+        authorizer.names = token.names
+        return authorizer
 
     async def run(self, rng: random.Random) -> None:
         """Keep the tokens confirmed, until cancelled."""
@@ -167,7 +169,7 @@ class Registrants:
                     if confirmed and not former.names:  # without the parts that change although the token does not
                         confirmed = replace(confirmed, token=replace(confirmed.token, index=0), tolerated_until_s=0.0)
                     self._tokens[digest] = replace(former, confirmed=confirmed, is_deleted=is_deleted)
-                self._reader_rights = {}
+                self._reader_authorizers = {}
                 tokens = {key: token for key, token in sorted(self._tokens.items()) if token.confirmed}
                 self.stored.put(_KEY, tokens, "rule")
             next_at = max(next_at, trio.current_time() - _BURST * _PAUSE_S[0]) + _PAUSE_S[0]

@@ -111,7 +111,9 @@ class Executor:
         outbound_port = self._outbound_port(workload_id, spec, former)
         definition = with_link(workload_definition(workload_id, spec, outbound_port, wanted.sidecar_port), wanted.link)
         replaces_checks = write.is_new_run or not spec.ports
-        await state.add_service(definition, replace_checks=replaces_checks, token=wanted.token, rights=write.rights)
+        await state.add_service(
+            definition, replace_checks=replaces_checks, token=wanted.token, authorizer=write.authorizer
+        )
         if sidecar := state.service(workload_id + SIDECAR_SUFFIX):
             self._host.records.note_port(sidecar)
 

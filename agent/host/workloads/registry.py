@@ -87,10 +87,10 @@ class Workloads:
         return self._core.arriving(workload_id)
 
     async def enroll(
-        self, workload_id: str, spec: WorkloadSpec, token: str, rights: AclAuthorizer, sequence: int
+        self, workload_id: str, spec: WorkloadSpec, token: str, authorizer: AclAuthorizer, sequence: int
     ) -> WorkloadStatus:
         """Register or update a workload, and wait until its sidecar serves. Raises MeshError."""
-        update = Enrollment(spec=spec, sequence=sequence, token=token, rights=rights)
+        update = Enrollment(spec=spec, sequence=sequence, token=token, authorizer=authorizer)
         return await self._enrollments.enroll(workload_id, update)
 
     async def register_application(self, service: Service, store: Callable[[], Awaitable[None]]) -> None:

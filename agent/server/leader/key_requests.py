@@ -45,7 +45,7 @@ class KeyRequests:
         proxy = self._store.catalog.services.get((fold(call.node), fold(call.proxy_id)))
         if proxy is None or proxy.proxy is None:
             raise NotFound("the proxy is not in the catalog yet")
-        use = require_key_permission(await self._guard.rights(call.asker, call), proxy, call.ref)
+        use = require_key_permission(await self._guard.authorizer(call.asker, call), proxy, call.ref)
         entry, entries = self._store.config.with_key(*entry_key(call.ref)), self._store.config.rows.copy()
         if entry is None or material_in(entry).holds != call.ref.part:  # no reference names an issuer's keys
             raise NotFound(missing_problem(call.ref).message)

@@ -75,7 +75,7 @@ class TokenKeeper:
         self._new_uuid = new_uuid
         self._unix_time_s = unix_time_s
         self._has_begun = trio.Event()
-        self._followed_index = 0  # the table's `rights_index` when all gateways' tokens last matched their parents
+        self._followed_index = 0  # the table's `permissions_index` when all gateways' tokens last matched their parents
 
     async def begun(self) -> None:
         """Wait up to 5 s for the leader to write the initial ACL data, such as the built-in policies."""
@@ -131,9 +131,9 @@ class TokenKeeper:
             yield AclSet(token) if table.bootstrapped_at else AclBootstrap(token)
         if self._is_time_certain() and (over := table.ended(now, ENDED_AT_ONCE_MAX)):
             yield AclDelete("token", over)
-        if table.rights_index != self._followed_index:
+        if table.permissions_index != self._followed_index:
             outdated = tuple(following_parents(table))
-            self._followed_index = 0 if outdated else table.rights_index
+            self._followed_index = 0 if outdated else table.permissions_index
             yield from map(AclSet, outdated)
 
     async def make_first(self, secret: str) -> AclToken:

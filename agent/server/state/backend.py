@@ -219,17 +219,17 @@ class ServerBackend(RpcBackend):
 
     async def _handle_locally(self, by: Callable[[Any], Awaitable[object]], call: Call[Any]) -> object:
         if not isinstance(call, ApplyCall):
-            self._guard.require_call(await self._guard.rights(call.asker, call), call)
+            self._guard.require_call(await self._guard.authorizer(call.asker, call), call)
         return await by(call)
 
     async def write(self, call: ApplyCall) -> CommandResult:
         """Authorize a caller's write and commit it. This server must be the leader."""
-        authorizer = await self._guard.rights(call.asker, call.command)
+        authorizer = await self._guard.authorizer(call.asker, call.command)
         if not depends_on_other_entries(authorizer, call.command):
             return await self._write(authorizer, call)
         self._guard.refusal(authorizer, call.command)  # a denied write must not take a turn
         async with self._writes.exclusive_entries():
-            return await self._write(await self._guard.rights(call.asker, call.command), call)
+            return await self._write(await self._guard.authorizer(call.asker, call.command), call)
 
     async def _write(self, authorizer: AclAuthorizer, call: ApplyCall) -> CommandResult:
         for _ in range(WRITE_ATTEMPTS_MAX):
@@ -243,7 +243,7 @@ class ServerBackend(RpcBackend):
             is_pinned = admitted is not call.command and isinstance(admitted, ConfigEntrySet | ConfigEntryDelete)
             if not (is_pinned and isinstance(result, Applied) and not result.ok):
                 return self._guard.seen_of_result(authorizer, result)
-            authorizer = await self._guard.rights(call.asker, call.command)
+            authorizer = await self._guard.authorizer(call.asker, call.command)
         raise LimitExceeded(f"other writes changed the config entry during {WRITE_ATTEMPTS_MAX} attempts; try again")
 
     async def _gather_edges(self, edges: EdgeCollector, call: EdgesGatherCall) -> EdgesGathered:
@@ -251,7 +251,7 @@ class ServerBackend(RpcBackend):
         gathered = await edges.gather(call, self._pools.alive_nodes)
         if failed := self._relevant_failed_nodes(call):
             gathered = replace(gathered, missing=tuple(sorted({*gathered.missing, *failed})))
-        authorizer = await self._guard.rights(call.asker, call)
+        authorizer = await self._guard.authorizer(call.asker, call)
         if authorizer is ALLOW_ALL:
             return gathered
         gathered = replace(gathered, listeners=visible_listeners(authorizer, gathered.listeners))
@@ -372,14 +372,14 @@ class ServerBackend(RpcBackend):
     async def _read_locally[QueryResultT](
         self, query: ReadQuery[QueryResultT], options: ReadOptions, principal: Principal, until: float
     ) -> IndexedResult[QueryResultT]:
-        authorizer, acl_index = await self._guard.rights(principal, query), self._guard.acl_index
+        authorizer, acl_index = await self._guard.authorizer(principal, query), self._guard.acl_index
         if options.min_index or isinstance(query, ListKv | ListKvKeys):
             self._guard.require_read(authorizer, query)  # deny before blocking, or before reading a large tree
         result = await self._reads.run(query, options, until)
         if isinstance(result.value, AclMode):
             result = replace(result, value=self.acl_mode_in_effect(result.value))
         if options.min_index or acl_index != self._guard.acl_index:  # permissions may have changed during the wait
-            authorizer = await self._guard.rights(principal, query)
+            authorizer = await self._guard.authorizer(principal, query)
         return await self._guard.seen_in_slices(authorizer, query, result)
 
     def _read_at_leader(

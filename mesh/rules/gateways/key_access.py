@@ -42,18 +42,18 @@ lazy from mesh.rules.gateways.gateway_api.references import references_of
 KeyUse = Literal["any", "gateway"]
 
 
-def require_key_permission(rights: AclAuthorizer, proxy: Service, ref: CredentialRef) -> KeyUse:
+def require_key_permission(authorizer: AclAuthorizer, proxy: Service, ref: CredentialRef) -> KeyUse:
     """Return the use for which the token that registered the proxy may have the key, or raise PermissionDenied."""
     # The catalog may get the mark of a unit's sidecar only after its application has requested a key.
     is_workload = proxy.proxy is not None and proxy.proxy.is_host_workload
-    rights.require("service", "write", _service_of(proxy) if is_workload else authorized_name(proxy))
+    authorizer.require("service", "write", _service_of(proxy) if is_workload else authorized_name(proxy))
     if ref.kind == INLINE_CERTIFICATE:
         return "any"
     secret, namespace = f"{ACL_PREFIX}{ref.namespace}/secret/{ref.name}", meta_namespace((proxy.meta,))
     gateway = f"{ACL_PREFIX}{namespace}/gateway/{short_name(proxy.service, namespace)}"
-    if not rights.allows("service", "write", secret) and rights.allows("service", "write", gateway):
+    if not authorizer.allows("service", "write", secret) and authorizer.allows("service", "write", gateway):
         return "gateway"
-    rights.require("service", "write", secret)
+    authorizer.require("service", "write", secret)
     return "any"
 
 
@@ -103,10 +103,10 @@ def file_key_rules(
     return {ref: FileKeyRule(to_use[ref], to_receive[ref]) for ref in files}
 
 
-def require_file_key(rights: AclAuthorizer, ref: CredentialRef, needed: str) -> None:
+def require_file_key(authorizer: AclAuthorizer, ref: CredentialRef, needed: str) -> None:
     """Raise PermissionDenied unless the token has `needed`, a name from a `FileKeyRule`, or the file's permission."""
-    if needed and not rights.actual.allows("service", "write", needed):
-        rights.require("service", "write", _file_acl_name(ref))
+    if needed and not authorizer.actual.allows("service", "write", needed):
+        authorizer.require("service", "write", _file_acl_name(ref))
 
 
 def _file_acl_name(ref: CredentialRef) -> str:

@@ -77,34 +77,34 @@ class _NeedsOperator(Exception):
     """A write that only mesh:write allows. The message is the reason."""
 
 
-def require_operator(rights: AclAuthorizer, reason: str) -> None:
+def require_operator(authorizer: AclAuthorizer, reason: str) -> None:
     """Raise PermissionDenied, with the reason why it is needed, unless the caller has mesh:write."""
-    if not rights.allows("mesh", "write"):
-        is_team = rights.actual.allows_any("service", "write")  # mesh:write would give it the routes of all teams
-        raise PermissionDenied(f"{rights.denial('mesh', 'write', suggests=not is_team)}\nReason: {reason}")
+    if not authorizer.allows("mesh", "write"):
+        is_team = authorizer.actual.allows_any("service", "write")  # mesh:write would give it the routes of all teams
+        raise PermissionDenied(f"{authorizer.denial('mesh', 'write', suggests=not is_team)}\nReason: {reason}")
 
 
-def depends_on_other_entries(rights: AclAuthorizer, command: Command) -> bool:
+def depends_on_other_entries(authorizer: AclAuthorizer, command: Command) -> bool:
     """Return whether a write to any other config entry or resource can change the decision about this one."""
     is_routing = isinstance(command, ConfigEntrySet) and command.entry.kind in ROUTING_KINDS
-    return (is_routing or isinstance(command, EntriesApply)) and not rights.actual.allows("mesh", "write")
+    return (is_routing or isinstance(command, EntriesApply)) and not authorizer.actual.allows("mesh", "write")
 
 
-def without_resources(stored: Entries, rights: AclAuthorizer, command: EntriesApply) -> EntriesApply:
+def without_resources(stored: Entries, authorizer: AclAuthorizer, command: EntriesApply) -> EntriesApply:
     """Authorize the resources of a write, and return the rest of it. Raises PermissionDenied."""
-    if rights.actual.allows("mesh", "write"):
+    if authorizer.actual.allows("mesh", "write"):
         return command
     written = tuple(entry for entry in command.written if entry.kind != RESOURCE)
     for entry in written:  # a batch has no check-and-set for each entry, so the stored one cannot justify a bypass
-        require_intentions_kept(ConfigTable(), rights, entry.kind, entry.name, entry)
+        require_intentions_kept(ConfigTable(), authorizer, entry.kind, entry.name, entry)
     resources = [entry for entry in command.written if entry.kind == RESOURCE]
-    require_resources(stored, rights, resources, (name for kind, name in command.deleted if kind == RESOURCE))
-    require_redirects(stored, rights, command.written)
+    require_resources(stored, authorizer, resources, (name for kind, name in command.deleted if kind == RESOURCE))
+    require_redirects(stored, authorizer, command.written)
     return replace(command, written=written, deleted=tuple(key for key in command.deleted if key[0] != RESOURCE))
 
 
 def require_resources(
-    stored: Entries, rights: AclAuthorizer, written: Sequence[ConfigEntry], deleted: Iterable[str] = ()
+    stored: Entries, authorizer: AclAuthorizer, written: Sequence[ConfigEntry], deleted: Iterable[str] = ()
 ) -> None:
     """Raise PermissionDenied unless a caller without mesh:write may write these resources and delete those names."""
     claims, wanted, name = RouteClaims(stored), dict[Claim, str](), ""
@@ -112,11 +112,11 @@ def require_resources(
         for name in deleted:
             if (RESOURCE, fold(name)) not in stored:
                 raise _NeedsOperator("it does not exist")
-            _require_document(rights, document_of(stored[RESOURCE, fold(name)]), claims, stored)
+            _require_document(authorizer, document_of(stored[RESOURCE, fold(name)]), claims, stored)
         for entry in written:
             name, former = entry.name, stored.get(entry.key)
-            had = _require_stored(rights, former, claims, stored) if former is not None else set()
-            claimed = _require_document(rights, _as_applied(entry), claims, stored, is_new=True) - had
+            had = _require_stored(authorizer, former, claims, stored) if former is not None else set()
+            claimed = _require_document(authorizer, _as_applied(entry), claims, stored, is_new=True) - had
             new = [one for one in claimed if not one.is_provider]  # a check takes no traffic from its host
             wanted |= dict.fromkeys(without_matches(new), name)
             if len(wanted) > CLAIMS_MAX:
@@ -125,18 +125,18 @@ def require_resources(
                 raise _NeedsOperator(
                     f"the gateway's listeners for {reserved.host} do not allow the namespace {reserved.namespace}"
                 )
-        if taken := _taken_claim(stored, rights, claims, wanted):
+        if taken := _taken_claim(stored, authorizer, claims, wanted):
             name, sharing = wanted[taken[0]], f"{taken[0].namespace}/{taken[1].host}"
             raise _NeedsOperator(
                 f"a route of another team has traffic for {taken[0].subject}; choose another host name or port, or "
                 f"have an operator add {sharing} to the annotation {SHARED_HOSTS} of the Gateway or IngressClass"
             )
     except (_NeedsOperator, ConfigError) as error:
-        require_operator(rights, f"{name.replace('/', ' ', 1)}: {error}")
+        require_operator(authorizer, f"{name.replace('/', ' ', 1)}: {error}")
 
 
 def _taken_claim(
-    stored: Entries, rights: AclAuthorizer, claims: RouteClaims, wanted: Collection[Claim]
+    stored: Entries, authorizer: AclAuthorizer, claims: RouteClaims, wanted: Collection[Claim]
 ) -> tuple[Claim, Claim] | None:
     """Return a claim on a name of another team, with that team's claim.
 
@@ -146,10 +146,10 @@ def _taken_claim(
     checked: list[tuple[Claim, Claim]] = []
     for mine, other, entry in claims.contested(wanted):
         if entry.kind != RESOURCE:
-            is_own = all(may_manage_service(rights, name) for name in routed_services(entry) or ("",))
+            is_own = all(may_manage_service(authorizer, name) for name in routed_services(entry) or ("",))
         else:
             route = document_of(entry)
-            is_own = may_manage(rights, route) and not _provider_problem(stored, rights, route, claims)
+            is_own = may_manage(authorizer, route) and not _provider_problem(stored, authorizer, route, claims)
         if is_own:
             served.update(() if other.is_provider else (other.host,))
         elif other.is_provider:
@@ -159,10 +159,10 @@ def _taken_claim(
     return next((pair for pair in checked if pair[1].host not in served), None)
 
 
-def _provider_problem(stored: Entries, rights: AclAuthorizer, route: Document, claims: RouteClaims) -> str:
+def _provider_problem(stored: Entries, authorizer: AclAuthorizer, route: Document, claims: RouteClaims) -> str:
     """Return why a team cannot use an authorization provider of a route, or "" if each is its own or is shared."""
     if route.kind == INGRESS_KIND:
-        return _auth_url_problem(rights, route, claims)
+        return _auth_url_problem(authorizer, route, claims)
     rules = route.table.tables("rules") if route.kind in ROUTE_KINDS else ()
     filters = [one.table("externalAuth") for rule in rules for one in rule.tables("filters") if "externalAuth" in one]
     if not filters:
@@ -178,7 +178,7 @@ def _provider_problem(stored: Entries, rights: AclAuthorizer, route: Document, c
             continue
         with suppress(PermissionDenied):  # its text would advise a permission that includes the provider's identity
             if is_service(backend):
-                _require_service(rights.actual, "service", service)
+                _require_service(authorizer.actual, "service", service)
                 continue
         return (
             f"the authorization provider {backend.text('name')} is not shared; have an operator define it in the "
@@ -187,12 +187,12 @@ def _provider_problem(stored: Entries, rights: AclAuthorizer, route: Document, c
     return ""
 
 
-def _auth_url_problem(rights: AclAuthorizer, ingress: Document, claims: RouteClaims) -> str:
+def _auth_url_problem(authorizer: AclAuthorizer, ingress: Document, claims: RouteClaims) -> str:
     if f"{PREFIX}auth-url" not in ingress.annotations or is_provider_open(ingress, claims.classes):
         return ""
     with suppress(PermissionDenied):  # as for an ExternalAuth filter
         if (service := provider_service(ingress)) and not has_provider_tls(ingress):
-            _require_service(rights.actual, "service", service)
+            _require_service(authorizer.actual, "service", service)
             return ""
     return f"its auth-url is not shared; have an operator add it to {SHARED_AUTH_ANNOTATION} of the IngressClass"
 
@@ -209,14 +209,14 @@ def _is_provider(given: Table, namespace: str, provider: ExtAuthzProvider) -> bo
     return is_named and called == (provider.is_grpc, provider.port, provider.path_prefix)
 
 
-def require_redirects(stored: Entries, rights: AclAuthorizer, written: Sequence[ConfigEntry]) -> None:
+def require_redirects(stored: Entries, authorizer: AclAuthorizer, written: Sequence[ConfigEntry]) -> None:
     """Raise PermissionDenied if config entries would lead a gateway's route on to a service of another team.
 
     service:read is enough to redirect a service's callers, because their own intentions still apply. A shared gateway
     may call the services of every team, so its intentions are no protection.
     """
     relevant = [entry for entry in written if entry.kind in (RESOURCE, *ROUTING_KINDS)]
-    if not relevant or rights.actual.allows("mesh", "write"):
+    if not relevant or authorizer.actual.allows("mesh", "write"):
         return
     before, after = _Routing(stored), _Routing({**stored, **{entry.key: entry for entry in relevant}})
     exposed = after.reached((_GATEWAY,))
@@ -225,13 +225,13 @@ def require_redirects(stored: Entries, rights: AclAuthorizer, written: Sequence[
         if exposed.isdisjoint(sources):
             continue
         foreign = after.reached(targets) - set(targets if entry.kind == RESOURCE else ())
-        foreign = {name for name in foreign if not rights.actual.allows("service", "write", name)}
+        foreign = {name for name in foreign if not authorizer.actual.allows("service", "write", name)}
         former_targets = _hops(former).targets if former and _GATEWAY in _hops(former).sources else ()
         for source in (source for source in sources if foreign and source in exposed):
             for name in sorted(foreign - before.reached(former_targets if source == _GATEWAY else (source,))):
-                if not rights.allows("service", "write", name):
+                if not authorizer.allows("service", "write", name):
                     reason = "a gateway's route would lead to that service through a router, splitter or resolver"
-                    raise PermissionDenied(f"{rights.denial('service', 'write', name)}\nReason: {reason}")
+                    raise PermissionDenied(f"{authorizer.denial('service', 'write', name)}\nReason: {reason}")
 
 
 class _Hops(msgspec.Struct, frozen=True, kw_only=True):
@@ -301,23 +301,23 @@ def _catalog_names(services: Iterable[ServiceRef]) -> Iterator[str]:
     return (name for one in services for name in (one.name, qualified_name(one.name, one.namespace)))
 
 
-def may_manage(rights: AclAuthorizer, document: Document) -> bool:
+def may_manage(authorizer: AclAuthorizer, document: Document) -> bool:
     """Return whether a resource concerns only the services of a caller without mesh:write."""
     try:
-        _require_services(rights.actual, document)
+        _require_services(authorizer.actual, document)
     except _NeedsOperator, ConfigError, PermissionDenied:
         return False
     return True
 
 
-def may_manage_service(rights: AclAuthorizer, name: str) -> bool:
+def may_manage_service(authorizer: AclAuthorizer, name: str) -> bool:
     """Return whether a caller may write a local service, given as `api`, `api_shop` or `shop/api`."""
     namespace, _, service = name.rpartition("/")
     if not service or any(mark in service for mark in ".@~=*"):
         return False
     own_namespace = namespace or split_qualified_name(service)[1]
-    return rights.actual.allows("service", "write", service) or (
-        bool(own_namespace) and _has_namespace(rights, "service", own_namespace)
+    return authorizer.actual.allows("service", "write", service) or (
+        bool(own_namespace) and _has_namespace(authorizer, "service", own_namespace)
     )
 
 

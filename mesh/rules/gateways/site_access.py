@@ -40,7 +40,7 @@ def host_name_reason(stored: Entries, host: str) -> str:
     return next((f"{display_name(entry)} names it" for entry in used), "")
 
 
-def is_own_site(rights: AclAuthorizer, document: Document, stored: Entries, *, is_new: bool) -> bool:
+def is_own_site(authorizer: AclAuthorizer, document: Document, stored: Entries, *, is_new: bool) -> bool:
     """Return whether a resource is one of `mesh.rules.gateways.sites`, for the caller's own host name and gateway.
 
     `is_new` is true for the version to be written. Raises ConfigError, and PermissionDenied if a grant is missing.
@@ -50,16 +50,16 @@ def is_own_site(rights: AclAuthorizer, document: Document, stored: Entries, *, i
         return False
     name, spec = document.name, document.table
     if document.kind == "Gateway":
-        return has_site_permission(rights, "gateway", name) and _has_spec(document, sites.gateway_spec())
+        return has_site_permission(authorizer, "gateway", name) and _has_spec(document, sites.gateway_spec())
     if document.kind == "ClusterIssuer":  # all hosts share it, so they can only create it
         is_first = (
-            bool(rights.actual.host)
+            bool(authorizer.actual.host)
             and name == sites.LETS_ENCRYPT_NAME
             and _stored(stored, document.kind, name) is None
         )
         return is_first and _has_spec(document, sites.lets_encrypt_spec(spec.table("acme").text("email")))
     prefix, dot, host = name.partition(".")
-    if not has_site_permission(rights, "host", host):
+    if not has_site_permission(authorizer, "host", host):
         return False
     gateway = ""
     if (document.kind, prefix + dot) == ("HTTPRoute", REDIRECT_PREFIX):
@@ -76,11 +76,11 @@ def is_own_site(rights: AclAuthorizer, document: Document, stored: Entries, *, i
         issuer = spec.table("issuerRef").text("name")
         expected = sites.certificate_spec(host, issuer)
         if is_new:
-            _require_issuer(rights, stored, issuer, host)
+            _require_issuer(authorizer, stored, issuer, host)
     else:
         return document.kind == "Secret" and "holds" not in document.spec
     has_gateway = "parentRef" in expected or prefix + dot == REDIRECT_PREFIX
-    return _has_spec(document, expected) and (not has_gateway or has_site_permission(rights, "gateway", gateway))
+    return _has_spec(document, expected) and (not has_gateway or has_site_permission(authorizer, "gateway", gateway))
 
 
 def _has_spec(document: Document, expected: sites.Spec) -> bool:
@@ -92,7 +92,7 @@ def _stored(stored: Entries, kind: str, name: str) -> Document | None:
     return None if entry is None else document_of(entry)
 
 
-def _require_issuer(rights: AclAuthorizer, stored: Entries, name: str, host: str) -> None:
+def _require_issuer(authorizer: AclAuthorizer, stored: Entries, name: str, host: str) -> None:
     """Require a grant unless the issuer validates by HTTP. With DNS-01, it certifies any name of a zone."""
     issuer = _stored(stored, "ClusterIssuer", name)
     if issuer is None:
@@ -100,10 +100,10 @@ def _require_issuer(rights: AclAuthorizer, stored: Entries, name: str, host: str
     else:
         acme = issuer.table.table("acme")
         needs_grant = "externalAccountBinding" in acme or any("dns01" in one for one in acme.tables("solvers"))
-    if needs_grant and not has_site_permission(rights, "granted", host):
+    if needs_grant and not has_site_permission(authorizer, "granted", host):
         raise PermissionDenied(
             f"Permission denied: the ClusterIssuer {name} can certify names that do not lead to this host. To allow "
-            f"it for {host}, run on a server: {grant_command((SITE + host,), rights.actual.host)}"
+            f"it for {host}, run on a server: {grant_command((SITE + host,), authorizer.actual.host)}"
         )
 
 
@@ -117,22 +117,22 @@ def backends_of(route: Document) -> dict[str, tuple[str, int]]:
     return found
 
 
-def require_backends(store: Store, rights: AclAuthorizer, written: Sequence[ConfigEntry]) -> None:
+def require_backends(store: Store, authorizer: AclAuthorizer, written: Sequence[ConfigEntry]) -> None:
     """Raise PermissionDenied unless each backend of the caller's host names is its own, or admits the gateway."""
-    if rights.actual.allows("mesh", "write"):
+    if authorizer.actual.allows("mesh", "write"):
         return
     prefix = f"HTTPRoute/{DEFAULT_NAMESPACE}/{SITE_PREFIX}"
     for entry in written:
         host = entry.name.removeprefix(prefix)
-        if entry.kind != RESOURCE or host == entry.name or not has_site_permission(rights, "host", host):
+        if entry.kind != RESOURCE or host == entry.name or not has_site_permission(authorizer, "host", host):
             continue
         listeners = _stored(store.config.rows | {one.key: one for one in written}, "ListenerSet", SITE_PREFIX + host)
         gateway = listeners.table.table("parentRef").text("name") if listeners else ""
-        if not has_site_permission(rights, "gateway", gateway):
+        if not has_site_permission(authorizer, "gateway", gateway):
             raise PermissionDenied(f"Permission denied: {host} is not published through a gateway of this host")
         for service, _ in backends_of(document_of(entry)).values():
             rule = store.intentions.get(gateway, service) or store.intentions.get(WILDCARD, service)
-            if not rights.actual.allows("service", "write", service) and (rule is None or rule.action == "deny"):
+            if not authorizer.actual.allows("service", "write", service) and (rule is None or rule.action == "deny"):
                 raise PermissionDenied(
                     f"Permission denied: {service} does not admit the gateway {gateway}. Run on a host of {service}, "
                     f"or on a server: mesh intention create {gateway} {service}"

@@ -33,9 +33,9 @@ from mesh.state.watch import ACL, ACL_PERMISSIONS, WatchKey
 class AclTable:
     """The table of all ACL objects (tokens, policies, roles and so on) and the cluster's ACL mode.
 
-    `index` is the Raft index of the last change. `rights_index` is the index of the last change that could affect an
-    existing token's permissions. `links_index` is the index of the last change to anything other than a token, and may
-    differ between servers.
+    `index` is the Raft index of the last change. `permissions_index` is the index of the last change that could affect
+    an existing token's permissions. `links_index` is the index of the last change to anything other than a token, and
+    may differ between servers.
 
     `copies` is the set of keys of the objects replicated from another datacenter. `source` is the position that
     replication has reached.
@@ -46,7 +46,7 @@ class AclTable:
         self.mode = AclMode()
         self.bootstrapped_at = 0
         self.index = 0
-        self.rights_index = 0
+        self.permissions_index = 0
         self.links_index = 0
         self.copies: set[AclKey] = set()
         self.source = AclSource()
@@ -94,7 +94,7 @@ class AclTable:
         self.index = index
         changed.add(ACL)
         if not (is_token and is_new):
-            self.rights_index = index
+            self.permissions_index = index
             changed.add(ACL_PERMISSIONS)
         if not is_token:
             self.links_index = index

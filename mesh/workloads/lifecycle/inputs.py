@@ -22,7 +22,7 @@ class Enrollment:
     spec: WorkloadSpec
     sequence: int
     token: str = field(repr=False)
-    rights: AclAuthorizer
+    authorizer: AclAuthorizer
     run_began_at: int = 0  # the sequence number of the first update with this run
     is_confirmed: bool = False  # its sidecar serves and its callers are prepared, so its checks may pass
     error: Exception | None = None  # the reason for its rejection

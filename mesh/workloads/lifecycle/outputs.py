@@ -30,7 +30,7 @@ class Register(msgspec.Struct, frozen=True, kw_only=True):
 
     workload_id: str
     registration: Registration
-    rights: AclAuthorizer
+    authorizer: AclAuthorizer
     is_new_run: bool
 
 

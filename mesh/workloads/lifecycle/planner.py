@@ -131,8 +131,10 @@ class Planner:
         )
         is_new_run = registered is None or registered.run != spec.run
         if is_new_run or registration != workload.registration:
-            rights = enrollment.rights
-            return Register(workload_id=workload.id, registration=registration, rights=rights, is_new_run=is_new_run)
+            authorizer = enrollment.authorizer
+            return Register(
+                workload_id=workload.id, registration=registration, authorizer=authorizer, is_new_run=is_new_run
+            )
         if workload.pending:
             self._holds.publish(workload.id, now)
         self._accept(workload, instance)

@@ -27,7 +27,7 @@ class One:
     def known(self, secret: str) -> AclAuthorizer | None:
         return AclAuthorizer((), accessor="an-accessor") if secret == "secret" else None
 
-    async def rights(self, secret: str) -> AclAuthorizer:
+    async def authorizer(self, secret: str) -> AclAuthorizer:
         return ALLOW_ALL
 
 

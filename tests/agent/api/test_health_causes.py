@@ -41,7 +41,7 @@ async def test_an_empty_subset_is_the_reason_of_failed_calls(api):
         routing_problems=DiscoveryChainApi(api.backend, "dc1").routing_problems,
     )
     request = ApiRequest("GET", "/v1/mesh/health", Params(""))
-    request.rights = ALLOW_ALL
+    request.authorizer = ALLOW_ALL
     (route,) = (one for one in states.routes() if one.pattern == request.path)
     (service,) = json.loads((await route.handler(request)).body)["Services"]
     problem = "the subset v2 of api has no instances"

@@ -39,7 +39,7 @@ from tests.support.resources.egress_manifests import (
 )
 from tests.support.resources.ext_authz import custom, external_auth, providers
 from tests.support.resources.long_lists import lists_of, longest_list
-from tests.support.state.acl_states import rights, rules
+from tests.support.state.acl_states import authorizer_with, rules
 from tests.support.state.described_responses import client_of
 from tests.tools.record_release import RELEASES, run_in_release
 
@@ -421,7 +421,7 @@ async def test_a_large_body_is_denied_before_it_is_parsed(send):
 
 def test_the_servers_authorize_resources_themselves():
     def authorize(*entries, **command):
-        return without_resources({}, rights("service:write:shop*"), EntriesApply(entries, **command))
+        return without_resources({}, authorizer_with("service:write:shop*"), EntriesApply(entries, **command))
 
     own, other = (read(of_service(name)).accepted[0].entry for name in ("shop", "billing"))
     assert authorize(own) == EntriesApply()
@@ -591,7 +591,7 @@ def stored(*manifests):
 
 def may_add(team, manifest, *manifests):
     with suppress(PermissionDenied):
-        require_resources(stored(*manifests), rights(f"service:write:{team}*"), [*stored(manifest).values()])
+        require_resources(stored(*manifests), authorizer_with(f"service:write:{team}*"), [*stored(manifest).values()])
         return True
     return False
 

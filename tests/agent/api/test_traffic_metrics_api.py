@@ -34,14 +34,16 @@ NO_BYTES = {"BytesSent": 0, "BytesReceived": 0}
 REFUSED = EdgeMetrics("", "db", "tcp", 0.0, Counts(denied=3), 30.0)
 
 
-async def ask(path: str, query: str = "", *, rights: AclAuthorizer = ALLOW_ALL, signals: TrafficMetrics | None) -> dict:
+async def ask(
+    path: str, query: str = "", *, authorizer: AclAuthorizer = ALLOW_ALL, signals: TrafficMetrics | None
+) -> dict:
     async def gather(asked: MetricsRequest) -> EdgesGathered:
         return EdgesGathered((), ("n1",), ("n2",), signals=signals)
 
     routes = (*TrafficMetricsApi("dc1", gather, journal, Runtime()).routes(), *EgressApi("dc1", gather).routes())
     handlers = {route.pattern: route.handler for route in routes}
     request = ApiRequest("GET", path, Params(query))
-    request.rights = rights
+    request.authorizer = authorizer
     return json.loads((await handlers[path](request)).body)
 
 
@@ -107,10 +109,10 @@ async def test_one_service_is_shown_with_its_neighbours():
 
 async def test_metrics_that_a_token_may_not_read_are_omitted():
     authorizer = AclAuthorizer([Rule("service", name, False, "read") for name in ("api", "web")])
-    shown = await ask("/v1/mesh/traffic", rights=authorizer, signals=TrafficMetrics((BUSY, TCP, REFUSED)))
+    shown = await ask("/v1/mesh/traffic", authorizer=authorizer, signals=TrafficMetrics((BUSY, TCP, REFUSED)))
     assert [edge["Destination"] for edge in shown["Edges"]] == ["api"]
     minutes = TrafficMetrics(minutes={1: Counts(7, 1), 2: Counts()})
-    shown = await ask("/v1/mesh/history", "service=api", rights=authorizer, signals=minutes)
+    shown = await ask("/v1/mesh/history", "service=api", authorizer=authorizer, signals=minutes)
     assert shown["Minutes"] == [
         {
             "At": "1970-01-01T00:01:00Z",
@@ -132,7 +134,7 @@ async def test_metrics_that_a_token_may_not_read_are_omitted():
         },
     ]
     assert [change["What"] for change in shown["Changes"]] == ["leader"]  # it may not read the node
-    assert (await ask("/v1/mesh/history", rights=authorizer, signals=minutes))["Minutes"] == []
+    assert (await ask("/v1/mesh/history", authorizer=authorizer, signals=minutes))["Minutes"] == []
 
 
 async def test_the_minutes_that_a_restarted_agent_has_lost_are_null_or_partial():
@@ -151,9 +153,9 @@ async def test_applications_that_do_not_listen_are_shown_only_to_their_readers()
     assert shown["CertificateExpiry"] == shown["CertificateEnds"]
     assert (await ask("/v1/mesh/traffic", "service=DB", signals=signals))["Silent"] == [db]
     authorizer = AclAuthorizer([Rule("service", "api", False, "read"), Rule("node", "", True, "read")])
-    assert (await ask("/v1/mesh/traffic", rights=authorizer, signals=signals))["Silent"] == [api]
+    assert (await ask("/v1/mesh/traffic", authorizer=authorizer, signals=signals))["Silent"] == [api]
     authorizer = AclAuthorizer([Rule("service", "", True, "read")])
-    assert (await ask("/v1/mesh/traffic", rights=authorizer, signals=signals))["Silent"] == []
+    assert (await ask("/v1/mesh/traffic", authorizer=authorizer, signals=signals))["Silent"] == []
 
 
 async def test_changes_are_listed_newest_first():
@@ -182,7 +184,9 @@ async def test_denied_tcp_connections_are_not_also_counted_as_failed():
 async def test_external_hosts_are_shown_only_for_readable_callers():
     keys = (EgressKey(name, "default", f"{name}.example", 443, "tls", "unlisted") for name in ("web", "api"))
     signals = TrafficMetrics(egress=tuple(EgressRow(key, 1, 60.0) for key in keys))
-    shown = await ask("/v1/mesh/egress", rights=AclAuthorizer([Rule("service", "web", False, "read")]), signals=signals)
+    shown = await ask(
+        "/v1/mesh/egress", authorizer=AclAuthorizer([Rule("service", "web", False, "read")]), signals=signals
+    )
     assert ([row["Host"] for row in shown["Hosts"]], shown["Missing"]) == (["web.example"], ["<hidden>"])
 
 
@@ -215,8 +219,8 @@ async def test_a_slow_instance_is_described_but_not_blamed():
     shown = await ask("/v1/mesh/traffic", signals=signals)
     text = "c1 (10.0.0.2:21000) responds in about 200 ms, and another in 2 ms"
     assert ([one["Text"] for one in shown["SlowInstances"]], shown["FailingInstances"]) == ([text], [])
-    rights = AclAuthorizer([Rule("service", "api", False, "read")])
-    assert not (await ask("/v1/mesh/traffic", rights=rights, signals=signals))["SlowInstances"]
+    authorizer = AclAuthorizer([Rule("service", "api", False, "read")])
+    assert not (await ask("/v1/mesh/traffic", authorizer=authorizer, signals=signals))["SlowInstances"]
 
 
 async def test_denied_connections_are_no_fault_of_an_instance():
@@ -226,8 +230,8 @@ async def test_denied_connections_are_no_fault_of_an_instance():
 
 @pytest.mark.parametrize(("service", "node", "callers"), [("api", "c1", [[]]), ("api", "s1", []), ("web", "c1", [])])
 async def test_a_failing_instance_is_shown_only_with_its_service_and_node(service, node, callers):
-    rights = AclAuthorizer([Rule("service", service, False, "read"), Rule("node", node, False, "read")])
-    shown = await ask("/v1/mesh/traffic", rights=rights, signals=TrafficMetrics((BUSY,), instances=(SICK,)))
+    authorizer = AclAuthorizer([Rule("service", service, False, "read"), Rule("node", node, False, "read")])
+    shown = await ask("/v1/mesh/traffic", authorizer=authorizer, signals=TrafficMetrics((BUSY,), instances=(SICK,)))
     assert [one["CallerNodes"] for one in shown["FailingInstances"]] == callers
     assert "s1" not in json.dumps(shown)
 
@@ -271,5 +275,5 @@ async def test_the_idle_edges_of_a_removed_service_are_omitted(source, destinati
 
 
 async def test_a_token_sees_only_the_removed_services_that_it_may_read():
-    rights = AclAuthorizer([Rule("service", name, False, "read") for name in ("api", "db", "old")])
-    assert (await ask("/v1/mesh/traffic", rights=rights, signals=TrafficMetrics((TCP,))))["Removed"] == ["old"]
+    authorizer = AclAuthorizer([Rule("service", name, False, "read") for name in ("api", "db", "old")])
+    assert (await ask("/v1/mesh/traffic", authorizer=authorizer, signals=TrafficMetrics((TCP,))))["Removed"] == ["old"]

@@ -265,7 +265,7 @@ async def test_a_token_without_access_to_nodes_learns_of_no_link():
     app = shop()
     app.network = lambda *hosts: (2.0, True) if len(set(hosts)) == 2 else (0.0, False)
     app.run(60)
-    traffic = await traffic_of(app, rights=AclAuthorizer([Rule("service", "", True, "read")]))
+    traffic = await traffic_of(app, authorizer=AclAuthorizer([Rule("service", "", True, "read")]))
     assert "n1" not in repr(traffic)
     assert "could not be read" in traffic.suspects[0].doubts[-1]
 

@@ -148,8 +148,8 @@ def test_only_the_owner_sees_rare_paths(rules, visible):
     table = RouteTable()
     for path in ["/cart", "/v1/hook/k3J9xQ"] * 10 + ["/reset/qzkw"]:
         count(table, path)
-    rights = AclAuthorizer((*host_rules("host2"), *rules), default="deny")
-    assert requests(visible_routes(rights, "api", table.take())) == visible
+    authorizer = AclAuthorizer((*host_rules("host2"), *rules), default="deny")
+    assert requests(visible_routes(authorizer, "api", table.take())) == visible
 
 
 def test_a_reader_sees_long_words_but_no_lowercase_keys():

@@ -8,7 +8,7 @@ from mesh.rules.gateways.key_access import file_key_rules, require_file_key
 from mesh.rules.traffic.credentials import CredentialRef
 from tests.support.gateways.gateway_api import Cluster
 from tests.support.resources.egress_manifests import service_entry, tls_rule
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
 FILES = CredentialRef("files", certificate_file="/certs/client.pem", key_file="/certs/client.key")
 CHECKOUT = {"app": "checkout"}
@@ -37,7 +37,7 @@ def test_labels_that_a_registration_chose_give_it_no_key(selector, namespace, se
         tls_rule("bank.example", "MUTUAL", namespace=namespace, selector=selector, **files),
     )
     proxy = Service("proxy", "proxy", kind="connect-proxy", meta=meta, proxy=Proxy(service))
-    token = rights(f"service:write:{service}", f"service:write:{granted or service}")
+    token = authorizer_with(f"service:write:{service}", f"service:write:{granted or service}")
 
     def passes(needed):
         try:

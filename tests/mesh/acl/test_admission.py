@@ -30,7 +30,7 @@ from mesh.model.session import Session
 from mesh.model.transaction import CheckOperation, KvOperation, NodeOperation, ServiceOperation, SessionOperation
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
-from tests.support.state.acl_states import WEB, may, read, rights, store_with
+from tests.support.state.acl_states import WEB, authorizer_with, may, read, store_with
 
 N1 = Node("n1", "10.0.0.1")
 KEPT_ID, NEW_ID = "00000000-0000-4000-8000-000000000001", "00000000-0000-4000-8000-000000000002"
@@ -129,7 +129,7 @@ def test_the_table_of_writes_has_every_command():
     assert {type(command) for command in WRITES} == set(get_args(c.Command))
 
 
-@pytest.mark.parametrize("who", [rights(), agent_authorizer("elsewhere")], ids=["anonymous", "another agent"])
+@pytest.mark.parametrize("who", [authorizer_with(), agent_authorizer("elsewhere")], ids=["anonymous", "another agent"])
 def test_no_write_reaches_the_log_without_a_permission(who):
     store = filled()
     assert [command for command in WRITES if is_logged(store, who, command)] == []
@@ -151,8 +151,8 @@ def test_a_result_without_the_log_is_the_one_that_the_log_would_give(command):
 def test_taking_the_id_of_another_node_needs_permission_on_both(verb):
     store = store_with(c.Register(Node("n1", "10.0.0.1", KEPT_ID)))
     taking = txn(NodeOperation(verb, Node("mine", "10.0.0.2", KEPT_ID.upper())))
-    assert not may(store, rights("node:write:mine"), taking)
-    assert may(store, rights("node:write:mine", "node:write:n1"), taking)
+    assert not may(store, authorizer_with("node:write:mine"), taking)
+    assert may(store, authorizer_with("node:write:mine", "node:write:n1"), taking)
 
 
 @pytest.mark.parametrize(
@@ -179,8 +179,8 @@ def test_the_servers_service_keeps_its_id_and_needs_operator_write():
     for write in (lambda service: c.Register(N1, service), lambda service: txn(ServiceOperation("set", "n1", service))):
         assert not is_logged(filled(), ALLOW_ALL, write(Service("web", "Consul")))
         for service in (Service("consul", "consul"), Service("CONSUL", "c2"), proxy):
-            assert not is_logged(filled(), rights("service:write:*"), write(service))
-            assert is_logged(filled(), rights("service:write:*", "operator:write:"), write(service))
+            assert not is_logged(filled(), authorizer_with("service:write:*"), write(service))
+            assert is_logged(filled(), authorizer_with("service:write:*", "operator:write:"), write(service))
 
 
 # -- prepared queries
@@ -188,15 +188,15 @@ def test_the_servers_service_keeps_its_id_and_needs_operator_write():
 
 def test_a_template_needs_permission_on_every_name_that_it_matches():
     template = c.PreparedQuerySet(query(name="D", template=Template("name_prefix_match")))
-    assert not may(Store(), rights("query:write:d"), template)
-    assert not may(Store(), rights("query:write:d*", "query:read:db"), template)
-    assert may(Store(), rights("query:write:d*"), template)
+    assert not may(Store(), authorizer_with("query:write:d"), template)
+    assert not may(Store(), authorizer_with("query:write:d*", "query:read:db"), template)
+    assert may(Store(), authorizer_with("query:write:d*"), template)
 
 
 def test_a_query_without_a_name_needs_permission_on_its_session():
     for command in (c.PreparedQuerySet(query(session="s1")), c.PreparedQueryDelete(KEPT_ID)):
-        assert not may(filled(), rights("session:write:n2", "query:write:*"), command)
-        assert is_logged(filled(), rights("session:write:n1"), command)
+        assert not may(filled(), authorizer_with("session:write:n2", "query:write:*"), command)
+        assert is_logged(filled(), authorizer_with("session:write:n1"), command)
 
 
 def test_the_id_of_a_query_cannot_shadow_a_name():
@@ -241,25 +241,25 @@ def test_service_defaults_that_switch_intentions_off_need_permission_on_them(old
     single = c.ConfigEntrySet(new) if new else c.ConfigEntryDelete("service-defaults", "WEB")
     together = c.EntriesApply((new,)) if new else c.EntriesApply(deleted=(("service-defaults", "web"),))
     for command in (single, together):
-        assert may(store, rights("service:write:web"), command) != needs_intentions
-        assert may(store, rights("service:write:web", "intention:write:web"), command)
+        assert may(store, authorizer_with("service:write:web"), command) != needs_intentions
+        assert may(store, authorizer_with("service:write:web", "intention:write:web"), command)
 
 
 def test_dropping_strict_under_a_permissive_default_needs_permission_on_intentions():
     general = c.ConfigEntrySet(ConfigEntry("proxy-defaults", "global", PERMISSIVE))
     store = store_with(ALLOW_PERMISSIVE, general, c.ConfigEntrySet(defaults(STRICT)))
     with pytest.raises(PermissionDenied, match=r"'intention:write' on \"web\", which .* turns on permissive mTLS"):
-        commands.require_write(store, rights("service:write:web"), c.ConfigEntrySet(defaults()))
+        commands.require_write(store, authorizer_with("service:write:web"), c.ConfigEntrySet(defaults()))
 
 
 def test_audit_mode_for_all_services_needs_permission_on_all_intentions():
     command = c.ConfigEntrySet(ConfigEntry("proxy-defaults", "global", {}, AUDIT))
-    assert not may(Store(), rights("mesh:write:", "intention:write:web"), command)
-    assert may(Store(), rights("mesh:write:", "intention:write:*"), command)
+    assert not may(Store(), authorizer_with("mesh:write:", "intention:write:web"), command)
+    assert may(Store(), authorizer_with("mesh:write:", "intention:write:*"), command)
 
 
 def test_a_write_that_keeps_audit_mode_does_not_outlast_one_in_flight_that_ends_it():
-    store, owner = store_with(c.ConfigEntrySet(defaults(meta=AUDIT))), rights("service:write:web")
+    store, owner = store_with(c.ConfigEntrySet(defaults(meta=AUDIT))), authorizer_with("service:write:web")
     keeping = c.ConfigEntrySet(defaults({"Protocol": "http"}, AUDIT))
     assert not is_logged(store, owner, msgspec.structs.replace(keeping, cas_index=20))  # the index that is to come
     pinned = command_to_append(store, owner, keeping)
@@ -270,7 +270,7 @@ def test_a_write_that_keeps_audit_mode_does_not_outlast_one_in_flight_that_ends_
 
 def test_warn_mode_suggests_no_permission_on_intentions_for_plain_service_defaults():
     usage = Usage()
-    assert is_logged(Store(), usage.recording(rights()), c.ConfigEntrySet(defaults({"Protocol": "http"})))
+    assert is_logged(Store(), usage.recording(authorizer_with()), c.ConfigEntrySet(defaults({"Protocol": "http"})))
     assert [note.resource for note in usage.notes()] == ["service"]
 
 
@@ -287,7 +287,7 @@ GETS = [
 
 @pytest.mark.parametrize("get", GETS, ids=lambda get: type(get).__name__)
 def test_a_get_does_not_reveal_whether_a_hidden_row_exists(get):
-    who = rights("key:write:mine", "node:read:mine", "service:read:mine")
+    who = authorizer_with("key:write:mine", "node:read:mine", "service:read:mine")
     there = store_with(WEB, c.Register(Node("n1", "10.0.0.1", KEPT_ID)), c.KvSet("a"))
     assert read(there, who, ReadTransaction((get,))) == read(Store(), who, ReadTransaction((get,)))
     write = txn(KvOperation("set", "mine"), get)
@@ -299,4 +299,4 @@ def test_a_get_does_not_reveal_whether_a_hidden_row_exists(get):
 def test_a_get_finds_the_row_that_its_own_transaction_writes():
     service = Service("web", "w2")
     write = txn(ServiceOperation("set", "n1", service), ServiceOperation("get", "n1", service))
-    assert is_logged(filled(), rights("service:write:web"), write)
+    assert is_logged(filled(), authorizer_with("service:write:web"), write)

@@ -15,20 +15,20 @@ STRENGTH = {"deny": 0, "read": 1, "list": 2, "write": 3}
 PRECEDENCE = ("deny", "write", "list", "read")
 
 
-def rights(*rules: tuple, **options) -> AclAuthorizer:
+def authorizer_with(*rules: tuple, **options) -> AclAuthorizer:
     """Each rule: resource, name (a prefix ends with *), level."""
     made = [Rule(resource, name.removesuffix("*"), name.endswith("*"), level) for resource, name, level in rules]
     return AclAuthorizer(made, **options)
 
 
 def test_an_exact_rule_wins_over_a_matching_prefix():
-    mine = rights(("key", "a/*", "deny"), ("key", "a/b", "write"))
+    mine = authorizer_with(("key", "a/*", "deny"), ("key", "a/b", "write"))
     assert mine.allows("key", "write", "a/b")
     assert not mine.allows("key", "read", "a/c")
 
 
 def test_the_longest_prefix_decides():
-    mine = rights(("key", "*", "write"), ("key", "a/*", "read"), ("key", "a/b/*", "deny"))
+    mine = authorizer_with(("key", "*", "write"), ("key", "a/*", "read"), ("key", "a/b/*", "deny"))
     assert mine.allows("key", "write", "b")
     assert mine.allows("key", "read", "a/")
     assert not mine.allows("key", "write", "a/")
@@ -38,7 +38,7 @@ def test_the_longest_prefix_decides():
 @pytest.mark.parametrize(("winner", "loser"), list(combinations(PRECEDENCE, 2)))
 def test_rules_for_one_name_combine_as_deny_write_list_read(winner, loser):
     for first, second in ((winner, loser), (loser, winner)):
-        mine = rights(("key", "a*", first), ("key", "a*", second))
+        mine = authorizer_with(("key", "a*", first), ("key", "a*", second))
         for access in ("read", "list", "write"):
             assert mine.allows("key", access, "a") == (STRENGTH[winner] >= STRENGTH[access])
 
@@ -53,43 +53,43 @@ def test_an_identity_takes_no_permission_from_a_management_token():
 
 
 def test_write_includes_list_and_list_includes_read():
-    mine = rights(("key", "a*", "list"))
+    mine = authorizer_with(("key", "a*", "list"))
     assert [mine.allows("key", access, "ab") for access in ("read", "list", "write")] == [True, True, False]
 
 
 def test_a_service_rule_grants_intention_read_but_never_write():
-    mine = rights(("service", "*", "read"), ("intention", "*", "write"), ("service", "web", "write"))
+    mine = authorizer_with(("service", "*", "read"), ("intention", "*", "write"), ("service", "web", "write"))
     assert mine.allows("intention", "write", "db")
     assert mine.allows("intention", "read", "web")
     assert not mine.allows("intention", "write", "web")
-    assert not rights(("service", "web", "deny"), default="allow").allows("intention", "read", "web")
+    assert not authorizer_with(("service", "web", "deny"), default="allow").allows("intention", "read", "web")
 
 
 def test_a_wildcard_intention_is_read_with_any_permission_and_written_with_permission_on_all():
-    one = rights(("service", "web", "write"), ("intention", "web", "write"))
+    one = authorizer_with(("service", "web", "write"), ("intention", "web", "write"))
     assert one.allows("intention", "read", "*")
     assert not one.allows("intention", "write", "*")
-    most = rights(("intention", "*", "write"), ("intention", "web", "read"))
+    most = authorizer_with(("intention", "*", "write"), ("intention", "web", "read"))
     assert not most.allows("intention", "write", "*")
-    assert rights(("intention", "*", "write")).allows("intention", "write", "*")
+    assert authorizer_with(("intention", "*", "write")).allows("intention", "write", "*")
 
 
 def test_operator_is_the_fallback_for_mesh_and_peering_permissions():
-    mine = rights(("operator", "", "write"), ("mesh", "", "read"))
+    mine = authorizer_with(("operator", "", "write"), ("mesh", "", "read"))
     assert mine.allows("peering", "write")
     assert mine.allows("mesh", "read")
     assert not mine.allows("mesh", "write")
 
 
 def test_no_default_policy_grants_acl_permissions():
-    assert not rights(default="allow").allows("acl", "read")
-    assert rights(default="allow").allows("operator", "write")
+    assert not authorizer_with(default="allow").allows("acl", "read")
+    assert authorizer_with(default="allow").allows("operator", "write")
     assert all(ALLOW_ALL.allows(resource, "write", "any") for resource in RESOURCES)
     assert all(ALLOW_ALL.allows_all(resource, "write") for resource in RESOURCES)
 
 
 def test_writing_a_tree_needs_write_on_every_possible_key_in_it():
-    mine = rights(("key", "a/*", "write"), ("key", "a/b/c", "read"))
+    mine = authorizer_with(("key", "a/*", "write"), ("key", "a/b/c", "read"))
     assert mine.allows_tree("a/x")
     assert not mine.allows_tree("a/")
     assert not mine.allows_tree("a/b")
@@ -107,7 +107,7 @@ def test_a_denial_does_not_advise_granting_more_to_a_host():
 
 def test_a_denial_has_the_text_that_clients_match():
     accessor = "6a121b2c-0000-4000-8000-000000000001"
-    mine = rights(accessor=accessor)
+    mine = authorizer_with(accessor=accessor)
     with pytest.raises(PermissionDenied) as caught:
         mine.require("service", "write", 'we"b')
     assert str(caught.value) == (
@@ -115,12 +115,12 @@ def test_a_denial_has_the_text_that_clients_match():
         f" To grant it: mesh acl grant {accessor} service:write 'we\"b'"
     )
     with pytest.raises(PermissionDenied, match=re.escape("anonymous token lacks permission 'operator:read'. The")):
-        rights().require("operator", "read")
+        authorizer_with().require("operator", "read")
     assert str(mine.denial("node", "read")).endswith("node:read -prefix")
     assert str(mine.denial("key", "write", "a/", is_prefix=True)).endswith("key:write a/ -prefix")
     assert str(mine.denial("intention", "write", "*")).endswith("intention:write -prefix")
     assert "To grant" not in str(mine.denial("key", "read", "a\nb"))  # nobody pastes a line that is two
-    assert "To grant" not in str(rights(accessor="agent of node n1").denial("key", "read", "a"))
+    assert "To grant" not in str(authorizer_with(accessor="agent of node n1").denial("key", "read", "a"))
 
 
 def naive(rules: list[Rule], default: str, resource: str, name: str) -> int:

@@ -17,7 +17,7 @@ from mesh.model.security.acl import (
     ServiceIdentity,
 )
 from mesh.model.security.workload_identity import UNVERIFIED
-from tests.support.state.acl_states import rights, rules, store_with
+from tests.support.state.acl_states import authorizer_with, rules, store_with
 
 WEB = (ServiceIdentity("web"),)
 DEV_POLICY = AclPolicy("p", "dev", rules=rules("service:write:/ns/dev/*"))
@@ -48,7 +48,9 @@ HOST = AclToken("host", "host", host=HostScope(node="n1"))
     ],
 )
 def test_a_token_gives_the_one_identity_that_it_could_declare(names, namespace, account):
-    identity = identity_by_token(rights("service:write:web", *(f"service:write:{name}" for name in names)), "Web")
+    identity = identity_by_token(
+        authorizer_with("service:write:web", *(f"service:write:{name}" for name in names)), "Web"
+    )
     assert (identity.name, identity.namespace, identity.service_account) == ("web", namespace, account)
 
 

@@ -12,12 +12,12 @@ from mesh.model.formats import LEVEL
 from mesh.model.remote.mesh_gateways import is_authorized, with_authorization
 from mesh.model.remote.remotes import GatewayAddress, gateway_addresses
 from mesh.model.transaction import ServiceOperation
-from tests.support.state.acl_states import may, rights, store_with
+from tests.support.state.acl_states import authorizer_with, may, store_with
 
 NODE = Node("n1", "10.0.0.1")
 PLAIN = Service("wan", "wan", "mesh-gateway", port=8443, proxy=Proxy())
 MARKED = with_authorization(PLAIN)
-OWNER, OPERATOR = rights("service:write:wan*"), rights("service:write:wan*", "mesh:write:")
+OWNER, OPERATOR = authorizer_with("service:write:wan*"), authorizer_with("service:write:wan*", "mesh:write:")
 
 
 def test_only_authorized_gateways_have_addresses() -> None:

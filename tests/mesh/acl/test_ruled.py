@@ -36,7 +36,7 @@ from mesh.names import parse_spiffe_id
 from mesh.state import queries
 from mesh.state.store import Store
 from mesh.state.validation import ENTRY_KINDS
-from tests.support.state.acl_states import DB, PROXY, WEB, may, read, rights, store_with
+from tests.support.state.acl_states import DB, PROXY, WEB, authorizer_with, may, read, store_with
 
 
 def test_every_command_query_and_kind_has_its_rule():
@@ -48,22 +48,22 @@ def test_every_command_query_and_kind_has_its_rule():
 def test_taking_another_services_id_needs_permission_on_both():
     store = store_with(WEB)
     taken = Register(Node("n1", "10.0.0.1"), Service("db", "w1"))
-    assert not may(store, rights("service:write:db"), taken)
-    assert may(store, rights("service:write:db", "service:write:web"), taken)
+    assert not may(store, authorizer_with("service:write:db"), taken)
+    assert may(store, authorizer_with("service:write:db", "service:write:web"), taken)
 
 
 def test_a_proxy_needs_permission_on_its_destination_service():
     store = store_with(WEB, Register(Node("n2", "10.0.0.2")))
-    assert not may(store, rights("service:write:web-sidecar-proxy"), PROXY)
-    assert may(store, rights("service:write:web*"), PROXY)
+    assert not may(store, authorizer_with("service:write:web-sidecar-proxy"), PROXY)
+    assert may(store, authorizer_with("service:write:web*"), PROXY)
 
 
 def test_a_service_needs_no_permission_on_its_node_unless_that_changes():
     store = store_with(WEB)
     moved = Register(Node("n1", "10.0.0.9"), Service("web", "w2"))
-    assert may(store, rights("service:write:web"), Register(Node("n1", "10.0.0.1"), Service("web", "w2")))
-    assert not may(store, rights("service:write:web"), moved)
-    assert may(store, rights("service:write:web", "node:write:n1"), moved)
+    assert may(store, authorizer_with("service:write:web"), Register(Node("n1", "10.0.0.1"), Service("web", "w2")))
+    assert not may(store, authorizer_with("service:write:web"), moved)
+    assert may(store, authorizer_with("service:write:web", "node:write:n1"), moved)
 
 
 def test_an_agent_can_keep_and_remove_its_nodes_services_but_add_none():
@@ -86,7 +86,7 @@ def test_an_agent_may_obtain_the_identities_of_its_nodes_services():
     with pytest.raises(PermissionDenied):
         commands.require_identity(store, agent_authorizer("n3"), web)
     with pytest.raises(PermissionDenied):
-        commands.require_identity(store, rights("service:read:*"), web)
+        commands.require_identity(store, authorizer_with("service:read:*"), web)
     with pytest.raises(PermissionDenied):
         commands.require_identity(
             store, agent_authorizer("n1"), parse_spiffe_id("spiffe://x.consul/agent/server/dc/dc1")
@@ -111,39 +111,39 @@ def test_an_agent_may_report_remote_exec_output_but_not_start_a_job():
 
 def test_a_key_tree_is_deleted_whole_or_not_at_all():
     store = store_with(KvSet("a/b"), KvSet("a/c"))
-    assert may(store, rights("key:write:a/*"), KvDelete("a/", recurse=True))
-    assert not may(store, rights("key:write:a/*", "key:read:a/b"), KvDelete("a/", recurse=True))
+    assert may(store, authorizer_with("key:write:a/*"), KvDelete("a/", recurse=True))
+    assert not may(store, authorizer_with("key:write:a/*", "key:read:a/b"), KvDelete("a/", recurse=True))
 
 
 def test_a_router_needs_read_permission_on_its_destinations():
     body = {"Routes": [{"Destination": {"Service": "db"}}]}
     command = ConfigEntrySet(ConfigEntry("service-router", "web", body))
-    assert not may(Store(), rights("service:write:web"), command)
-    assert may(Store(), rights("service:write:web", "service:read:db"), command)
+    assert not may(Store(), authorizer_with("service:write:web"), command)
+    assert may(Store(), authorizer_with("service:write:web", "service:read:db"), command)
 
 
 def test_transaction_operations_are_denied_one_by_one():
     operations = (KvOperation("set", "a"), KvOperation("set", "b"), KvOperation("get", "c"))
-    refused = commands.denied_operations(Store(), rights("key:write:a"), operations)
+    refused = commands.denied_operations(Store(), authorizer_with("key:write:a"), operations)
     assert [error.position for error in refused] == [1]
     assert "lacks permission 'key:write' on \"b\"" in refused[0].reason
-    assert not may(Store(), rights("key:write:a"), Transaction(operations))
+    assert not may(Store(), authorizer_with("key:write:a"), Transaction(operations))
 
 
 def test_unauthorized_rows_are_filtered_silently():
     store = store_with(WEB, DB, PROXY)
-    who = rights("service:read:web", "node:read:n1")
+    who = authorizer_with("service:read:web", "node:read:n1")
     assert list(read(store, who, ListServices())) == ["web"]
     assert [row.service.service for row in read(store, who, ListServiceNodes("web"))] == ["web"]
     assert read(store, who, ListServiceNodes("db")) == ()
-    assert read(store, rights("service:read:web"), ListServiceHealth("web")) == ()
+    assert read(store, authorizer_with("service:read:web"), ListServiceHealth("web")) == ()
     (found,) = read(store, who, ListNodeHealth())
     assert ([one.service for one in found.services], len(found.checks)) == (["web"], 1)
 
 
 def test_an_unfiltered_result_stays_the_same_object():
     store = store_with(WEB, DB, PROXY)
-    who = rights("service:read:*", "node:read:*")
+    who = authorizer_with("service:read:*", "node:read:*")
     for query in (ListServices(), ListServiceHealth("web"), ListServiceNodes("web")):
         value = queries.run(store, query).value
         assert results.filter_result(store, who, query, value) is value
@@ -151,22 +151,22 @@ def test_an_unfiltered_result_stays_the_same_object():
 
 def test_a_folder_is_visible_if_any_key_below_it_is():
     store = store_with(KvSet("a/x/1"), KvSet("a/y/1"), KvSet("a/z"))
-    assert read(store, rights("key:read:a/x/*"), ListKvKeys("a/", "/")) == ("a/x/",)
-    assert read(store, rights("key:read:a/*"), ListKvKeys("a/", "/")) == ("a/x/", "a/y/", "a/z")
+    assert read(store, authorizer_with("key:read:a/x/*"), ListKvKeys("a/", "/")) == ("a/x/",)
+    assert read(store, authorizer_with("key:read:a/*"), ListKvKeys("a/", "/")) == ("a/x/", "a/y/", "a/z")
 
 
 def test_a_transactions_result_omits_unreadable_rows():
     store = store_with(KvSet("a", b"1"), KvSet("b", b"2"))
     query = ReadTransaction((KvOperation("get", "a"), KvOperation("get", "b")))
-    assert [row.kv.key for row in read(store, rights("key:read:b"), query).rows] == ["b"]
+    assert [row.kv.key for row in read(store, authorizer_with("key:read:b"), query).rows] == ["b"]
     checked = ReadTransaction((KvOperation("check-index", "a", index=10),))
-    assert [error.position for error in read(store, rights("key:read:b"), checked).errors] == [0]
+    assert [error.position for error in read(store, authorizer_with("key:read:b"), checked).errors] == [0]
 
 
 def test_an_entry_is_denied_before_it_is_looked_up():
     with pytest.raises(PermissionDenied):
-        read(Store(), rights("service:read:db"), GetConfigEntry("service-defaults", "web"))
-    assert read(Store(), rights(), GetConfigEntry("proxy-defaults", "global")) is None
+        read(Store(), authorizer_with("service:read:db"), GetConfigEntry("service-defaults", "web"))
+    assert read(Store(), authorizer_with(), GetConfigEntry("proxy-defaults", "global")) is None
 
 
 ONE_RIGHT = [
@@ -200,7 +200,7 @@ KINDS = {
 def test_each_kind_of_entry_needs_exactly_the_documented_permissions(kind):
     readers, writers = KINDS.get(kind, MESHS_OWN)
     for word in ONE_RIGHT:
-        who = rights(word)
+        who = authorizer_with(word)
         assert entries.may_read(who, kind, "web") == (word in readers), f"{word} reads"
         assert may(Store(), who, ConfigEntrySet(ConfigEntry(kind, "web"))) == (word in writers), f"{word} writes"
 
@@ -228,5 +228,5 @@ OPERATIONS = [
 @pytest.mark.parametrize(("operation", "opened_by"), OPERATIONS, ids=lambda one: getattr(one, "verb", ""))
 def test_each_operation_needs_the_documented_permission(operation, opened_by):
     store = store_with(WEB, SessionCreate(Session("s1", "n1")))
-    passing = {word for word in ONE_RIGHT if not commands.denied_operations(store, rights(word), (operation,))}
+    passing = {word for word in ONE_RIGHT if not commands.denied_operations(store, authorizer_with(word), (operation,))}
     assert passing == opened_by

@@ -11,7 +11,7 @@ from mesh.rules.gateways.resource_access import require_resources
 from mesh.rules.traffic.credentials import CredentialRef
 from tests.support.gateways.gateway_api import read, route
 from tests.support.resources import login
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
 SHA = login.HASHES["sha"]
 RULE = login.protected("/admin", "Secret", "users")
@@ -105,6 +105,6 @@ def test_an_invalid_setting_is_rejected_by_name(manifest, error):
 
 def test_a_team_needs_the_permission_for_the_secret_of_its_route():
     written = [accepted(route("api", RULE, parentRefs=[])).entry]
-    require_resources({}, rights("service:write:api", "service:write:/ns/default/secret/users"), written)
+    require_resources({}, authorizer_with("service:write:api", "service:write:/ns/default/secret/users"), written)
     with pytest.raises(PermissionDenied, match="/ns/default/secret/users"):
-        require_resources({}, rights("service:write:api"), written)
+        require_resources({}, authorizer_with("service:write:api"), written)

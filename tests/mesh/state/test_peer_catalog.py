@@ -8,7 +8,7 @@ from mesh.model.slices import STEP_ROWS, run_to_end
 from mesh.peering.messages import Instance
 from mesh.state import queries
 from mesh.wire import Codec
-from tests.support.state.acl_states import read, rights, store_with
+from tests.support.state.acl_states import authorizer_with, read, store_with
 from tests.support.state.imports import PEERS, imports
 
 QUERIES = (
@@ -24,15 +24,18 @@ def test_a_peer_is_visible_to_services_and_to_readers_of_the_whole_catalog(query
     assert whole
     assert codec.decode(codec.encode(whole)) == whole
     assert Codec(q.Query).decode(Codec(q.Query).encode(asked)) == asked
-    for allowed in (rights("service:write:other"), rights("service:read:*", "node:read:*")):
+    for allowed in (authorizer_with("service:write:other"), authorizer_with("service:read:*", "node:read:*")):
         assert read(store, allowed, asked) == whole
-    for denied in (rights("service:read:web", "node:read:*"), rights("service:read:*", "node:read:e1")):
+    for denied in (
+        authorizer_with("service:read:web", "node:read:*"),
+        authorizer_with("service:read:*", "node:read:e1"),
+    ):
         assert read(store, denied, asked) == queries.run(store, q.of_peer("unknown", query)).value
 
 
 def test_the_filtered_flag_does_not_reveal_a_hidden_instances_tags():
     asked = q.of_peer("east", q.ListServiceHealth("web", tags=("absent",)))
-    assert run_to_end(sliced_results.filter_result(store_with(*PEERS), rights(), asked, ())) == ((), True)
+    assert run_to_end(sliced_results.filter_result(store_with(*PEERS), authorizer_with(), asked, ())) == ((), True)
 
 
 def test_a_large_service_neither_wakes_nor_slows_the_readers_of_another():

@@ -18,7 +18,7 @@ from mesh.state.store import Store
 from tests.mesh.state.state_log import Log
 from tests.support.resources.security_resources import DENY_ALL, selector, stored
 from tests.support.resources.shaped_documents import any_document
-from tests.support.state.acl_states import read, rights, store_with
+from tests.support.state.acl_states import authorizer_with, read, store_with
 
 WEB = ListScopedEntries(service_scope("web"))
 ROUTING_KINDS = ("VirtualService", "DestinationRule", "HTTPRoute", "GRPCRoute", "Canary")
@@ -114,6 +114,6 @@ def test_a_routing_resource_is_in_the_scope_of_every_service_that_it_affects(kin
 def test_a_scope_shows_only_the_entries_that_the_token_may_read():
     rule = stored("DestinationRule", {"host": "web"})
     store = store_with(EntriesApply((ConfigEntry("service-defaults", "web"), rule)))
-    assert read(store, rights("service:read:db"), WEB) == ()
-    assert [entry.kind for entry in read(store, rights("service:read:web"), WEB)] == ["service-defaults"]
-    assert [entry.kind for entry in read(store, rights("mesh:read:"), WEB)] == [RESOURCE]
+    assert read(store, authorizer_with("service:read:db"), WEB) == ()
+    assert [entry.kind for entry in read(store, authorizer_with("service:read:web"), WEB)] == ["service-defaults"]
+    assert [entry.kind for entry in read(store, authorizer_with("mesh:read:"), WEB)] == [RESOURCE]

@@ -22,7 +22,7 @@ def judged(traffic, services=(), nodes=NODES):
     return Health(**asdict(assess(overview, traffic, nodes)), overview=overview, traffic=traffic)
 
 
-async def traffic_body(app, changes=(), rights=ALLOW_ALL, missing=(), since=()):
+async def traffic_body(app, changes=(), authorizer=ALLOW_ALL, missing=(), since=()):
     async def gather(request):
         return EdgesGathered((), (), missing, signals=app.metrics(request))
 
@@ -35,6 +35,6 @@ async def traffic_body(app, changes=(), rights=ALLOW_ALL, missing=(), since=()):
         return app.summary()
 
     request = ApiRequest("GET", "/v1/mesh/traffic", Params(""))
-    request.rights = rights
+    request.authorizer = authorizer
     response = await TrafficMetricsApi("dc1", gather, journal, Runtime(), read_catalog).routes()[0].handler(request)
     return response.body

@@ -21,7 +21,7 @@ def rules(*words: str) -> tuple[Rule, ...]:
     return tuple(found)
 
 
-def rights(*words: str) -> AclAuthorizer:
+def authorizer_with(*words: str) -> AclAuthorizer:
     return AclAuthorizer(rules(*words), accessor="tester")
 
 

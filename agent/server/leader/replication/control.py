@@ -31,13 +31,13 @@ class ReplicationControl:
         store: Store,
         follower: EntryFollower,
         verify: Callable[[], Awaitable[None]],
-        rights: Callable[[ReplicationCall], Awaitable[AclAuthorizer]],
+        authorizer: Callable[[ReplicationCall], Awaitable[AclAuthorizer]],
         *,
         datacenter: str,
         unix_time_s: Callable[[], float],
         tokens: AclReplicator | None = None,
     ) -> None:
-        """Create the handler. `verify` raises unless this server leads, and `rights` resolves the caller's token.
+        """Create the handler. `verify` raises unless this server leads, and `authorizer` resolves the caller's token.
 
         With `tokens`, the status and `resume` also cover ACL replication.
         """
@@ -46,7 +46,7 @@ class ReplicationControl:
         self._tokens = tokens
         self._pauses = (follower.pause,) if tokens is None else (tokens.pause, follower.pause)
         self._verify = verify
-        self._authorizer = rights
+        self._authorizer = authorizer
         self._datacenter = datacenter
         self._unix_time_s = unix_time_s
 

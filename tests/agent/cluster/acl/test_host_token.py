@@ -39,21 +39,21 @@ async def hosts(folder="", pod="", server_folder=""):
         yield cluster, server, client
 
 
-async def rights_of(agent):
-    return await agent.cluster.acl.rights(agent.cluster.host_token.secret)
+async def authorizer_of(agent):
+    return await agent.cluster.acl.authorizer(agent.cluster.host_token.secret)
 
 
 async def test_a_client_controls_only_its_own_agent_and_a_server_administers(tmp_path):
     async with hosts(tmp_path) as (_, server, client):
-        rights = await rights_of(client)
-        assert is_host(rights, "c1")
-        assert rights.allows("agent", "write", "c1")
-        assert rights.allows("node", "write", "c1")
-        assert rights.allows_all("service", "read")
-        assert not any(rights.allows(kind, "write", "s1") for kind in ("agent", "node", "service", "intention"))
-        assert not any(rights.allows(kind, "write") for kind in ("mesh", "operator", "peering"))
-        assert not any(rights.allows_any(kind, "read") for kind in ("acl", "key", "keyring"))
-        assert (await rights_of(server)).allows("acl", "write")
+        authorizer = await authorizer_of(client)
+        assert is_host(authorizer, "c1")
+        assert authorizer.allows("agent", "write", "c1")
+        assert authorizer.allows("node", "write", "c1")
+        assert authorizer.allows_all("service", "read")
+        assert not any(authorizer.allows(kind, "write", "s1") for kind in ("agent", "node", "service", "intention"))
+        assert not any(authorizer.allows(kind, "write") for kind in ("mesh", "operator", "peering"))
+        assert not any(authorizer.allows_any(kind, "read") for kind in ("acl", "key", "keyring"))
+        assert (await authorizer_of(server)).allows("acl", "write")
         assert (tmp_path / FILE).read_text().strip() == client.cluster.host_token.secret
         assert (tmp_path / FILE).stat().st_mode & 0o777 == 0o600
         assert not server.cluster.store.acl.token_of(client.cluster.host_token.secret).expires_at_s
@@ -108,9 +108,9 @@ async def test_the_token_works_on_its_own_agent_after_a_restart_without_servers(
         await client.kill()
         cluster.agents.clear()
         client = await cluster.start_client("C1", tmp_path, performance=Performance(rpc_hold_timeout_s=0.05))
-        assert (await rights_of(client)).allows("agent", "write", "c1")
+        assert (await authorizer_of(client)).allows("agent", "write", "c1")
         with pytest.raises(MeshError):
-            await client.cluster.acl.rights("another secret")
+            await client.cluster.acl.authorizer("another secret")
 
 
 async def test_a_server_that_replays_its_log_neither_accepts_nor_confirms_a_deleted_token(tmp_path):

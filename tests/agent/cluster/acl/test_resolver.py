@@ -30,13 +30,13 @@ async def deny(cluster: World) -> Running:
     return leader
 
 
-async def rights(agent: Running, secret: str) -> AclAuthorizer:
-    return await agent.cluster.authorizers.rights(Principal(secret))
+async def authorizer_of(agent: Running, secret: str) -> AclAuthorizer:
+    return await agent.cluster.authorizers.authorizer(Principal(secret))
 
 
 async def is_known(agent: Running, secret: str) -> bool:
     try:
-        return bool(await rights(agent, secret))
+        return bool(await authorizer_of(agent, secret))
     except UnknownToken:
         return False
 
@@ -45,7 +45,7 @@ async def is_known(agent: Running, secret: str) -> bool:
 async def test_every_agent_accepts_a_new_token_and_denies_a_revoked_one_immediately():
     async with three_servers() as cluster:
         clients = [await cluster.start_client(name) for name in ("c1", "c2")]
-        assert await rights(clients[0], "nobody") is ALLOW_ALL
+        assert await authorizer_of(clients[0], "nobody") is ALLOW_ALL
         leader = await deny(cluster)
         agents = [*cluster.servers(), *clients]
         await until(lambda: all(one.cluster.authorizers.known(Principal("x")) is not ALLOW_ALL for one in agents))
@@ -54,16 +54,16 @@ async def test_every_agent_accepts_a_new_token_and_denies_a_revoked_one_immediat
             token = AclToken(f"a{number}", f"s{number}", grants=Grants(("p",)))
             await leader.write(AclSet(token))
             for agent in agents:
-                assert (await rights(agent, token.secret)).allows("key", "read", "ab")
-                assert not (await rights(agent, token.secret)).allows("key", "write", "ab")
-        kept = [await rights(agent, "s1") for agent in agents]
+                assert (await authorizer_of(agent, token.secret)).allows("key", "read", "ab")
+                assert not (await authorizer_of(agent, token.secret)).allows("key", "write", "ab")
+        kept = [await authorizer_of(agent, "s1") for agent in agents]
         await leader.write(AclSet(AclPolicy("other", "other")))
-        assert [await rights(agent, "s1") for agent in agents] == kept  # the same objects
+        assert [await authorizer_of(agent, "s1") for agent in agents] == kept  # the same objects
 
         await leader.write(AclSet(AclPolicy("p", "p", rules=(READ._replace(level="write"),))))
         with trio.fail_after(5):
             for agent in agents:
-                while not (await rights(agent, "s1")).allows("key", "write", "a"):
+                while not (await authorizer_of(agent, "s1")).allows("key", "write", "a"):
                     await trio.sleep(0.01)
         await leader.write(AclDelete("token", ("a1",)))
         with trio.fail_after(5):
@@ -76,14 +76,14 @@ async def test_a_token_expires_and_the_leader_removes_it():
     async with three_servers() as cluster:
         leader = await deny(cluster)
         with pytest.raises(UnknownToken, match="must be bootstrapped"):
-            await rights(leader, "nobody")
+            await authorizer_of(leader, "nobody")
         now = leader.cluster.time.unix_time_s()
         await leader.write(AclSet(AclToken("a", "short", expires_at_s=now + 0.3)), AclSet(AclToken("b", "long")))
         await until(lambda: all(("token", "a") not in one.cluster.store.acl.rows for one in cluster.servers()))
         assert leader.cluster.time.unix_time_s() >= now + 0.3
         for server in cluster.servers():
             with pytest.raises(UnknownToken, match="ACL not found"):
-                await rights(server, "short")
+                await authorizer_of(server, "short")
         await until(lambda: leader.cluster.store.acl.token_of("long"))
         await until(lambda: leader.cluster.store.acl.token_of("anonymous"))  # the leader writes what is built in
 
@@ -159,18 +159,18 @@ async def test_without_servers_cached_tokens_work_and_unknown_ones_do_not(
     resolver = ClientResolver(servers, random.Random(1), data_dir=str(tmp_path), down_policy=down_policy)
     await nursery.start(resolver.run)
     await wait()
-    assert (await resolver.rights("s")).allows("key", "read", "a")
+    assert (await resolver.authorizer("s")).allows("key", "read", "a")
     servers.is_away = True
     servers.tell()
     await wait()
     with pytest.raises(Unreachable):
-        await resolver.rights("unknown")
+        await resolver.authorizer("unknown")
     if goes_on:
-        assert (await resolver.rights("s")).allows("key", "read", "a")
+        assert (await resolver.authorizer("s")).allows("key", "read", "a")
         assert not resolver.known("").allows("key", "read", "a")
     else:
         with pytest.raises(Unreachable):
-            await resolver.rights("s")
+            await resolver.authorizer("s")
 
     # the next process on this host is as closed before it has found a server
     restarted = ClientResolver(servers, random.Random(1), data_dir=str(tmp_path), down_policy=down_policy)
@@ -185,12 +185,12 @@ async def test_concurrent_callers_with_one_new_token_cause_one_lookup(autojump_c
     await wait()
     async with trio.open_nursery() as crowd:
         for _ in range(20):
-            crowd.start_soon(resolver.rights, "s")
+            crowd.start_soon(resolver.authorizer, "s")
     assert servers.asked == ["anonymous", "s"]
     servers.change()
     await wait()
     assert resolver.known("s") is None
-    await resolver.rights("s")
+    await resolver.authorizer("s")
     assert servers.asked == ["anonymous", "s", "anonymous", "s"]
 
 
@@ -201,10 +201,10 @@ async def test_requests_to_a_new_host_wait_until_it_knows_the_acl_mode(autojump_
     judge = AuthorizerLookup(resolver, Usage())
     await nursery.start(resolver.run)
     with pytest.raises(Unreachable, match="which ACL mode the cluster uses"):
-        await judge.rights(Principal(""))
+        await judge.authorizer(Principal(""))
     assert judge.known(Principal("")) is None
     servers.is_away = False
-    assert not (await judge.rights(Principal(""))).allows("key", "read", "a")
+    assert not (await judge.authorizer(Principal(""))).allows("key", "read", "a")
 
 
 async def test_a_host_that_was_down_when_acls_were_enabled_learns_the_mode_before_serving(
@@ -218,7 +218,7 @@ async def test_a_host_that_was_down_when_acls_were_enabled_learns_the_mode_befor
         judge = AuthorizerLookup(resolver, Usage())
         assert judge.known(Principal("")) is None
         await nursery.start(resolver.run)
-        assert (await judge.rights(Principal(""))).allows("key", "read", "a") == is_away
+        assert (await judge.authorizer(Principal(""))).allows("key", "read", "a") == is_away
         (tmp_path / "acl-mode.json").write_text('{"Mode": "off"}')
 
 
@@ -227,7 +227,7 @@ async def test_no_request_is_authorized_against_acls_when_there_is_no_server(aut
     servers.is_away, servers.has_server = True, False
     resolver = ClientResolver(servers, random.Random(1), data_dir="", down_policy="extend-cache")
     await nursery.start(resolver.run)
-    assert await AuthorizerLookup(resolver, Usage()).rights(Principal("")) is ALLOW_ALL
+    assert await AuthorizerLookup(resolver, Usage()).authorizer(Principal("")) is ALLOW_ALL
     servers.is_away = False
     await trio.sleep(10)
     assert resolver.mode == "deny"
@@ -241,12 +241,12 @@ async def test_a_host_that_is_denied_admission_serves_only_its_diagnosis(autojum
     )
     await nursery.start(resolver.run)
     await trio.sleep(60)
-    rights = await AuthorizerLookup(resolver, Usage()).rights(Principal(""))
-    rights.require("agent", "read", "here")
-    rights.require("node", "read", "server")
+    authorizer = await AuthorizerLookup(resolver, Usage()).authorizer(Principal(""))
+    authorizer.require("agent", "read", "here")
+    authorizer.require("node", "read", "server")
     for needed in (("service", "write", "web"), ("agent", "write", "here"), ("operator", "write")):
         with pytest.raises(Unreachable, match="have not admitted this agent"):
-            rights.require(*needed)
+            authorizer.require(*needed)
     assert resolver.mode == "deny"
 
 

@@ -120,7 +120,7 @@ EVERYTHING_BUT_BILLING = web_and(write("", is_prefix=True), write("billing", lev
 
 
 @pytest.mark.parametrize(
-    ("rights", "subject", "is_entitled"),
+    ("authorizer", "subject", "is_entitled"),
     [
         (web_and(), ("prod", ""), False),
         (web_and(), ("default", ""), False),
@@ -140,8 +140,8 @@ EVERYTHING_BUT_BILLING = web_and(write("", is_prefix=True), write("billing", lev
         (EVERYTHING_BUT_BILLING, ("prod", "billing"), False),
     ],
 )
-async def test_only_a_token_with_the_permission_obtains_a_namespace(servers, rights, subject, is_entitled):
-    servers.tokens["tested"] = rights
+async def test_only_a_token_with_the_permission_obtains_a_namespace(servers, authorizer, subject, is_entitled):
+    servers.tokens["tested"] = authorizer
     signing = servers.on_behalf("tested").sign_leaf(servers.csr(), *subject)
     if is_entitled:
         assert stated_in(await signing) == subject

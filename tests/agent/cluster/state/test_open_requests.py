@@ -41,7 +41,7 @@ class Server:
 
     async def open(self, secret: str, count: int = 1, expires_at_s: float = 0.0) -> None:
         async def read(wait_s: float) -> str:
-            await self._judge.rights(Principal(secret))
+            await self._judge.authorizer(Principal(secret))
             self.waits.append(wait_s)
             with trio.move_on_after(wait_s):
                 await self.news.wait()

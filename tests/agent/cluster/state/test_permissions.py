@@ -125,9 +125,9 @@ def test_each_call_needs_the_documented_permission(call, opened_by, for_agents):
     store.apply(1, Register(Node("n1", "10.0.0.1")), set())
     store.apply(2, SessionCreate(Session("s1", "n1")), set())
 
-    def may(rights: AclAuthorizer) -> bool:
+    def may(authorizer: AclAuthorizer) -> bool:
         try:
-            permissions.require_call(store, rights, call)
+            permissions.require_call(store, authorizer, call)
         except PermissionDenied:
             return False
         return True

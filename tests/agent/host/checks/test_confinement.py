@@ -22,10 +22,10 @@ from mesh.model.transaction import CheckOperation
 from mesh.model.urls import without_password
 from tests.support.host.loopback import free_ports
 from tests.support.peers.check_targets import answer_with, listening, run_check
-from tests.support.state.acl_states import read, rights, store_with
+from tests.support.state.acl_states import authorizer_with, read, store_with
 from tests.support.state.state_backend import MemoryBackend
 
-SHOP = rights("service:write:shop*")
+SHOP = authorizer_with("service:write:shop*")
 
 
 @pytest.mark.parametrize(
@@ -87,10 +87,13 @@ def test_the_secrets_of_a_definition_in_the_catalog_take_write_permission(query,
     definition = CheckDefinition(http=url, header={"Authorization": ("hunter2",)}, body="hunter2")
     check = Check("n1", "c", "c", output=f"GET {url}", service_id="web", definition=definition)
     store = store_with(Register(Node("n1", "10.0.0.1"), Service("web", "web"), (check,)))
-    shown = repr(read(store, rights("service:read:*", "node:read:*"), query))
+    shown = repr(read(store, authorizer_with("service:read:*", "node:read:*"), query))
     assert "Authorization" in shown
     assert "hunter2" not in shown
-    for writer in (rights("service:write:web", "node:read:*"), rights("service:read:*", "node:write:n1")):
+    for writer in (
+        authorizer_with("service:write:web", "node:read:*"),
+        authorizer_with("service:read:*", "node:write:n1"),
+    ):
         assert repr(read(store, writer, query)).count("hunter2") == 4
 
 
@@ -116,7 +119,7 @@ async def test_a_redirect_does_not_lead_a_check_to_another_service(state):
             )
         )
         check = {"HTTP": f"http://{shop}/", "Interval": "1s"}
-        await state.add_service(service_definition({"Name": "shop", "Check": check}), rights=SHOP)
+        await state.add_service(service_definition({"Name": "shop", "Check": check}), authorizer=SHOP)
         with trio.fail_after(20):
             while not state.check("service:shop").output:
                 await trio.sleep(0.02)
@@ -137,12 +140,14 @@ async def test_a_check_through_a_sidecar_follows_no_redirect_into_a_forbidden_ne
 
 
 async def test_an_alias_quotes_another_service_only_if_its_token_could_read_all(state):
-    await state.add_service(service_definition({"Name": "shop", "Check": {"TTL": "1h"}}), rights=SHOP)
+    await state.add_service(service_definition({"Name": "shop", "Check": {"TTL": "1h"}}), authorizer=SHOP)
     for name, target, who in (
-        ("limited", "b-1", rights("service:write:shop", "service:read:b-1")),
-        ("reader", "b-1", rights("service:write:shop", "service:read:*", "node:read:*")),
+        ("limited", "b-1", authorizer_with("service:write:shop", "service:read:b-1")),
+        ("reader", "b-1", authorizer_with("service:write:shop", "service:read:*", "node:read:*")),
     ):
-        await state.add_check(check_definition({"Name": name, "ServiceID": "shop", "AliasService": target}), rights=who)
+        await state.add_check(
+            check_definition({"Name": name, "ServiceID": "shop", "AliasService": target}), authorizer=who
+        )
     await state.add_service(service_definition({"Name": "billing", "ID": "b-1", "Check": {"TTL": "1h"}}))
     state.update_check("service:b-1", status="critical", output="hunter2")
     await trio.testing.wait_all_tasks_blocked()

@@ -19,12 +19,12 @@ from agent.system.runtime import Runtime
 from mesh.model.addresses.metadata_addresses import metadata_objection
 from mesh.model.check import CheckDefinition
 from tests.support.peers.check_targets import answer_with, listening
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 from tests.support.state.state_backend import MemoryBackend
 
-SHOP = {"rights": rights("service:write:shop")}
-HOST = {"rights": rights("service:write:shop", "agent:write:n1")}
-OPERATORS = [HOST, {"rights": rights("service:write:*")}, {"source": "config"}]
+SHOP = {"authorizer": authorizer_with("service:write:shop")}
+HOST = {"authorizer": authorizer_with("service:write:shop", "agent:write:n1")}
+OPERATORS = [HOST, {"authorizer": authorizer_with("service:write:*")}, {"source": "config"}]
 PAGE = answer_with("200 OK", b"hunter2")
 
 
@@ -179,9 +179,9 @@ async def test_a_token_that_keeps_an_operators_use_of_the_agents_port_is_no_oper
     host, both = Host(), "service:write:shop*"
     sidecar = {"SidecarService": {"Proxy": {"LocalServicePort": 8500}}}
     fields = {"Connect": sidecar, "Check": every(TCP="127.0.0.1:1")}
-    await host.service({"rights": rights(both, "agent:write:n1")}, **fields)
+    await host.service({"authorizer": authorizer_with(both, "agent:write:n1")}, **fields)
     assert host.forbidding() == (None, None)
-    await host.service({"rights": rights(both)}, **fields)
+    await host.service({"authorizer": authorizer_with(both)}, **fields)
     assert host.forbidding() == (metadata_objection, metadata_objection)
 
 

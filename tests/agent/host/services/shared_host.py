@@ -7,9 +7,9 @@ from agent.host.services.local_state import LocalState
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.ports import port_use
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
-SHOP = rights("service:write:shop*", "service:read:*")
+SHOP = authorizer_with("service:write:shop*", "service:read:*")
 API_PORT = 8500
 
 
@@ -26,7 +26,7 @@ def host(data_dir: Path | None = None) -> LocalState:
 
 
 async def register(state: LocalState, body: dict, who: AclAuthorizer, token: str = "") -> None:
-    await state.add_service(service_definition(body), rights=who, token=token or f"secret-{id(who)}")
+    await state.add_service(service_definition(body), authorizer=who, token=token or f"secret-{id(who)}")
 
 
 def withheld(state: LocalState, name: str, use: str, port: int, address: str = "127.0.0.1") -> bool:

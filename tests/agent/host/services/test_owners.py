@@ -23,7 +23,7 @@ from tests.support.credentials.certificates import NOW_S
 from tests.support.host.blocked_tasks import all_blocked
 from tests.support.sidecars.managed_sidecars import Worker, settle
 from tests.support.sidecars.manager import sidecar_manager
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 from tests.support.state.state_backend import StateBackend, WallClock
 
 WEB = "web-sidecar-proxy"
@@ -121,7 +121,9 @@ async def test_nomads_jobs_may_use_the_same_ports_but_other_external_proxies_may
     state = (await started()).state
 
     async def register(name, **fields):
-        await state.add_service(meshed(name, upstream_port=9191, **fields), rights=rights(f"service:write:{name}*"))
+        await state.add_service(
+            meshed(name, upstream_port=9191, **fields), authorizer=authorizer_with(f"service:write:{name}*")
+        )
 
     await register("shop", **NOMAD)
     await register("billing", **NOMAD)
@@ -171,15 +173,15 @@ async def test_only_a_proxy_that_was_taken_over_can_be_given_back():
 async def test_a_takeover_needs_write_on_the_sidecars_service():
     agent = await started(None, meshed())
     with pytest.raises(PermissionDenied):
-        await agent.assign("external", caller=rights("service:read:*", f"service:write:{WEB}"))
-    assert await agent.assign("external", caller=rights("service:write:web"), token="another")
+        await agent.assign("external", caller=authorizer_with("service:read:*", f"service:write:{WEB}"))
+    assert await agent.assign("external", caller=authorizer_with("service:write:web"), token="another")
 
 
 @pytest.mark.parametrize(
     "definition", [meshed(Meta={"namespace": "shop"}), service_definition({"Name": "web", "Kind": "api-gateway"})]
 )
 async def test_keys_that_another_token_obtained_cannot_be_taken_over(definition):
-    agent, own = await started(), rights("service:write:web*")
+    agent, own = await started(), authorizer_with("service:write:web*")
     await agent.state.add_service(definition, token="first")
     proxy_id = (definition.sidecar or definition).service.service_id
     with pytest.raises(PermissionDenied, match="the token that registered it"):

@@ -12,10 +12,10 @@ from mesh.proxy.sidecar_config import EndpointConfig, GatewayListener, OutboundL
 from tests.agent.host.services.shared_host import API_PORT, SHOP, host, meshed, register, upstream
 from tests.support.agents.workers import Authority
 from tests.support.gateways.terminating import NODE, rendered
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
-BILLING = rights("service:write:billing*")
-DB = rights("service:write:db")
+BILLING = authorizer_with("service:write:billing*")
+DB = authorizer_with("service:write:db")
 CA = Authority()
 APPLICATION, UPSTREAM, LEDGER = 8080, 9191, 5432
 
@@ -85,7 +85,7 @@ async def test_registering_the_same_port_gives_access_only_with_the_permission_f
         for _ in range(2):
             await register(state, {"Name": "db", "Port": port}, DB)
             assert endpoints(state, terminating("127.0.0.1", port)) == []
-        for both in (ALLOW_ALL, rights("service:write:db", "service:write:billing*")):
+        for both in (ALLOW_ALL, authorizer_with("service:write:db", "service:write:billing*")):
             await register(state, {"Name": "db", "Port": port}, both)
             assert len(endpoints(state, terminating("127.0.0.1", port))) == 1
 

@@ -7,11 +7,11 @@ import pytest
 from mesh.capture.redirection import Redirection, nftables_script
 from mesh.errors import PermissionDenied
 from tests.agent.host.services.shared_host import SHOP, host, meshed, register, withheld
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
 pytestmark = pytest.mark.sources
 
-LEDGER = rights("service:write:ledger*", "service:read:*")
+LEDGER = authorizer_with("service:write:ledger*", "service:read:*")
 TAKING = {
     "sidecar": meshed("shop", 7003),
     "no sidecar": {"Name": "shop", "Port": 7003},
@@ -76,7 +76,7 @@ async def test_two_instances_never_get_the_same_sidecar_port(dropped):
 
 async def test_another_service_with_the_former_id_does_not_get_the_redirected_calls(dropped):
     state = await stopped_ledger(dropped)
-    await register(state, meshed("shop", 81) | {"ID": "ledger-1"}, rights("service:write:*"))
+    await register(state, meshed("shop", 81) | {"ID": "ledger-1"}, authorizer_with("service:write:*"))
     assert state.service("ledger-1-sidecar-proxy").port != 21000
 
 

@@ -69,7 +69,7 @@ class World:
             nursery.cancel_scope.cancel()
 
     async def register(self, name="cart"):
-        (self.resolver.known(SECRET) or await self.resolver.rights(SECRET)).require("service", "write", name)
+        (self.resolver.known(SECRET) or await self.resolver.authorizer(SECRET)).require("service", "write", name)
         self.registrants.add(SECRET, [Service(name, name)])
 
     async def first_run(self, **fields):

@@ -23,10 +23,10 @@ from mesh.proxy.sidecar_config import InboundListener, SidecarConfig
 from mesh.proxy.workers.any_port import inbound_at
 from mesh.proxyconfig.inbound import with_ports
 from tests.agent.host.services.shared_host import API_PORT, SHOP, host, meshed, register, upstream, withheld
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
-BILLING = rights("service:write:billing*", "service:read:*")
-BOTH = rights("service:write:shop*", "service:write:billing*")
+BILLING = authorizer_with("service:write:billing*", "service:read:*")
+BOTH = authorizer_with("service:write:shop*", "service:write:billing*")
 CONTAINER = "192.0.2.7"  # a documentation address, which no host has
 
 
@@ -143,7 +143,7 @@ async def test_a_denial_names_no_service_that_the_token_may_not_read():
     state = host()
     await register(state, VICTIM, BILLING)
     with pytest.raises(PermissionDenied, match=r"port 8080 \(LocalServicePort\) is used by another service") as denied:
-        await register(state, meshed("shop", 8080), rights("service:write:shop*"))
+        await register(state, meshed("shop", 8080), authorizer_with("service:write:shop*"))
     assert "billing" not in str(denied.value)
 
 
@@ -185,8 +185,8 @@ async def test_the_port_that_a_separate_sidecar_takes_from_its_service_is_author
 async def test_a_port_of_the_agent_takes_agent_write(proxy):
     state = host()
     with pytest.raises(PermissionDenied, match="'agent:write'"):
-        await register(state, meshed("shop", 81, **proxy), rights("service:write:*"))
-    await register(state, meshed("shop", 81, **proxy), rights("service:write:shop*", "agent:write:n1"))
+        await register(state, meshed("shop", 81, **proxy), authorizer_with("service:write:*"))
+    await register(state, meshed("shop", 81, **proxy), authorizer_with("service:write:shop*", "agent:write:n1"))
 
 
 @pytest.mark.parametrize(
@@ -339,8 +339,8 @@ async def test_a_separate_check_does_not_reach_another_service(check):
     await register(state, {"Name": "shop"}, SHOP)
     definition = check_definition({"Name": "c", "ServiceID": "shop", **check})
     with pytest.raises(PermissionDenied):
-        await state.add_check(definition, rights=rights("service:write:shop"))
-    await state.add_check(definition, rights=rights("service:write:*", "node:read:*"))
+        await state.add_check(definition, authorizer=authorizer_with("service:write:shop"))
+    await state.add_check(definition, authorizer=authorizer_with("service:write:*", "node:read:*"))
 
 
 async def test_a_check_of_the_api_does_not_keep_a_configuration_file_from_loading():
@@ -410,7 +410,7 @@ async def test_a_check_gains_no_permissions_when_an_operator_registers_its_servi
 
 async def test_a_sidecar_for_the_servers_takes_operator_write():
     with pytest.raises(PermissionDenied, match="operator:write"):
-        await register(host(), proxy_for("consul", ""), rights("service:write:*"))
+        await register(host(), proxy_for("consul", ""), authorizer_with("service:write:*"))
 
 
 async def test_to_register_the_port_of_a_service_with_a_sidecar_is_allowed_and_gives_no_access():

@@ -19,7 +19,7 @@ from mesh.model.check import maintenance_check
 from mesh.proxy.sidecar_config import HoldConfig, InboundListener, SidecarConfig
 from tests.support.agents.clusters import until
 from tests.support.peers.check_targets import answer_with, listening
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 from tests.support.state.state_backend import MemoryBackend
 
 PROXY = "db-sidecar-proxy"
@@ -175,7 +175,7 @@ async def test_a_worker_loses_an_address_as_soon_as_another_service_has_it(nurse
     ):
         own_port, port = (int(address.rpartition(":")[2]) for address in (first, second))
         check = {"HTTP": f"http://{first}/", "Interval": "1h"}
-        await host.register(check, fields={"Port": own_port}, rights=rights("service:write:db*"))
+        await host.register(check, fields={"Port": own_port}, authorizer=authorizer_with("service:write:db*"))
         assert host.own().checks[0].allowed == ()
         await until(lambda: host.own().passes)
     assert set(host.own().checks[0].allowed) == {("127.0.0.1", own_port), ("", port)}

@@ -43,12 +43,12 @@ DECLARED = False, {"api", "db", "pay.test", "ads.test", "bank.test"}
 
 
 class Servers(StateBackend):
-    """A CA that issues only the namespaces that `rights` include."""
+    """A CA that issues only the namespaces that `authorizer` allows."""
 
-    rights = AclAuthorizer(service_identity("web"))
+    authorizer = AclAuthorizer(service_identity("web"))
 
     async def sign_leaf(self, csr_der, namespace="", service_account=""):
-        require_namespace(self.rights, ServiceRef("web", namespace))
+        require_namespace(self.authorizer, ServiceRef("web", namespace))
         return await super().sign_leaf(csr_der, namespace, service_account)
 
 
@@ -79,7 +79,7 @@ async def test_a_namespace_widens_egress_only_once_the_token_may_use_it(autojump
     async with running(agent_in("other", servers, is_enforced=True)) as agent:
         await settle(5)
         assert egress(agent) == LIMITED
-        servers.rights = AclAuthorizer((*service_identity("web"), Rule("service", "/ns/other/", True, "write")))
+        servers.authorizer = AclAuthorizer((*service_identity("web"), Rule("service", "/ns/other/", True, "write")))
         await settle(2 * UNVERIFIED_RETRY_S[1])
         assert egress(agent) == DECLARED
 

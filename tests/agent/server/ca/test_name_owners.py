@@ -462,11 +462,11 @@ async def test_the_list_of_owners_has_only_the_names_and_nodes_that_the_caller_m
     async with two_hosts() as (_, server, _, _):
         rows = {"good": ("db", "web"), "evil": ("web",), FORMER: ("web-old",)}
         await server.write(*(AclSet(AclOwner(node=node, claimed=names)) for node, names in rows.items()))
-        api = NameOwnersApi(server.backend, server.cluster.acl.rights, "s1")
+        api = NameOwnersApi(server.backend, server.cluster.acl.authorizer, "s1")
 
         async def listed(*prefixes):
-            rights = AclAuthorizer(Rule(kind, name, is_prefix=True, level="read") for kind, name in prefixes)
-            response = await api._list(SimpleNamespace(rights=rights))
+            authorizer = AclAuthorizer(Rule(kind, name, is_prefix=True, level="read") for kind, name in prefixes)
+            response = await api._list(SimpleNamespace(authorizer=authorizer))
             return {row["Name"]: sorted(row["Nodes"]) for row in json.loads(response.body)}
 
         assert await listed(("node", "")) == {}

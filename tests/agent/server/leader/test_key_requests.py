@@ -26,7 +26,7 @@ from tests.mesh.state.state_log import Log
 from tests.support.credentials.secrets import CHAIN, KEY_PEM, entries_of, secret
 from tests.support.gateways.gateway_api import gateway, listener, resource, route
 from tests.support.resources import login
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
 SHOP = CredentialRef("Secret", "shop", "default")
 EDGE = Service("edge", "edge", kind="api-gateway", proxy=Proxy())
@@ -128,16 +128,16 @@ def test_the_permission_for_a_gateway_covers_a_providers_secret_in_another_names
 
 def test_a_secret_needs_a_permission_of_its_own():
     own, inline = "service:write:edge", CredentialRef("inline-certificate", "shop")
-    require_key_permission(rights(own), EDGE, inline)
-    require_key_permission(rights(own, "service:write:/ns/default/secret/shop"), EDGE, SHOP)
+    require_key_permission(authorizer_with(own), EDGE, inline)
+    require_key_permission(authorizer_with(own, "service:write:/ns/default/secret/shop"), EDGE, SHOP)
     for words, ref in (((own, "service:write:/ns/default/sa/edge"), SHOP), (("service:write:web",), inline)):
         with pytest.raises(PermissionDenied):
-            require_key_permission(rights(*words), EDGE, ref)
+            require_key_permission(authorizer_with(*words), EDGE, ref)
 
 
 def test_the_permission_for_a_gateway_covers_only_the_keys_of_its_listeners():
     pod = replace(EDGE, service="edge_shop", meta={"namespace": "shop", "istio": "any"})
-    granted = rights("service:write:edge_shop", "service:write:/ns/shop/gateway/edge")
+    granted = authorizer_with("service:write:edge_shop", "service:write:/ns/shop/gateway/edge")
     assert require_key_permission(granted, pod, SHOP) == "gateway"
     with pytest.raises(PermissionDenied):
         require_key_permission(granted, replace(pod, meta={"namespace": "bank"}), SHOP)

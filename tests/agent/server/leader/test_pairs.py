@@ -22,7 +22,7 @@ from mesh.state import snapshot
 from mesh.state.fsm import Fsm
 from mesh.state.store import Store
 from tests.support.sidecars.managed_sidecars import proxy_of
-from tests.support.state.acl_states import may, rights
+from tests.support.state.acl_states import authorizer_with, may
 
 CALL = Pair(source="web", destination="db")
 
@@ -127,5 +127,5 @@ async def test_each_period_ends_by_itself_and_leaves_the_defaults_unedited(autoj
 
 def test_writing_a_period_directly_needs_the_permission_for_intentions():
     write = ConfigEntrySet(ConfigEntry(*CLUSTER_DEFAULTS, meta={"mesh-learn/service:db": "9"}))
-    assert not may(Store(), rights("mesh:write:"), write)
-    assert may(Store(), rights("mesh:write:", "intention:write:db"), write)
+    assert not may(Store(), authorizer_with("mesh:write:"), write)
+    assert may(Store(), authorizer_with("mesh:write:", "intention:write:db"), write)

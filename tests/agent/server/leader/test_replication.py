@@ -60,7 +60,7 @@ class Leader:
     def __init__(self, nursery, name, cluster_id=""):
         self.name, self.store, self.index, self.upstream = name, Store(), 0, None
         self.is_cut = False
-        self.rights = ALLOW_ALL
+        self.authorizer = ALLOW_ALL
         self._nursery, self._registry, self._term = nursery, WatchRegistry(), trio.CancelScope()
         self._fsm, self._watches = Fsm(self.store), Watches(self._registry)
         self._cluster_id = cluster_id or f"id-{name}"
@@ -78,9 +78,9 @@ class Leader:
         await trio.lowlevel.checkpoint()
         return self.write(command)
 
-    async def _rights(self, _):
+    async def _authorizer(self, _):
         await trio.lowlevel.checkpoint()
-        return self.rights
+        return self.authorizer
 
     async def _ask(self, call):
         await self._cross()
@@ -109,7 +109,7 @@ class Leader:
         )
         clock = {"datacenter": self.name, "unix_time_s": trio.current_time}
         tokens = AclReplicator(self.store, self._watches, None, None, random.Random(1), name=self.name, **clock)
-        self._control = ReplicationControl(self.store, follower, verify, self._rights, **clock, tokens=tokens)
+        self._control = ReplicationControl(self.store, follower, verify, self._authorizer, **clock, tokens=tokens)
         await follower.begin()
         self.store.roots.cluster_id = self._cluster_id
 
@@ -273,7 +273,7 @@ async def test_an_existing_secondary_changes_only_when_it_opts_in(autojump_clock
         report = await secondary.operate("enable")
         assert (report.mode, report.overrides, report.overruled) == ("on", plan.overrides, plan.overruled)
         assert secondary.actions() == {"first": "deny", "web": "allow"}
-        secondary.rights = AclAuthorizer((Rule("operator", "", is_prefix=True, level="read"),))
+        secondary.authorizer = AclAuthorizer((Rule("operator", "", is_prefix=True, level="read"),))
         report = await secondary.operate()
         assert (report.overrides, report.overruled) == ((), ())
         await secondary.operate("disable")

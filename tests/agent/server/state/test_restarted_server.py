@@ -40,7 +40,7 @@ async def test_a_restarted_server_without_a_leader_serves_no_empty_state_and_kee
             await server.backend.ask(ArchiveCall(stale=True))
         assert server.cluster.acl.mode == "deny"
         with pytest.raises(NoLeader):
-            await server.cluster.acl.rights("")
+            await server.cluster.acl.authorizer("")
         with pytest.raises(NoLeader):
             await server.backend.ask(ResolveTokenCall(""))
 

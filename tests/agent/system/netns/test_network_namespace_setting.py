@@ -10,7 +10,7 @@ from mesh.model.catalog import Proxy
 from mesh.model.config.config_entry import ConfigEntry
 from mesh.proxyconfig.proxy_defaults import with_defaults
 from mesh.rules.traffic.not_followed import not_followed
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
 API_PORT = 8500
 
@@ -27,7 +27,7 @@ def node() -> LocalState:
 
 async def register(state: LocalState, definition) -> None:
     name = definition.service.service
-    await state.add_service(definition, token=name, rights=rights(f"service:write:{name}*"))
+    await state.add_service(definition, token=name, authorizer=authorizer_with(f"service:write:{name}*"))
 
 
 async def test_pods_with_different_tokens_use_the_same_ports():

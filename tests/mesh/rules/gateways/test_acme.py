@@ -49,7 +49,7 @@ from tests.support.credentials.pebble import certificate, issuer
 from tests.support.credentials.secrets import CHAIN, KEY_PEM, OTHER_CHAIN, SHOP, entries_of, secret
 from tests.support.gateways.gateway_api import gateway, listener
 from tests.support.gateways.ingresses import ingress, ingress_class, with_tls
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
 HOUR_S, DAY_S = 3600, 86400
 ISSUER = issuer("https://ca.test/dir", "")
@@ -439,7 +439,7 @@ def test_no_team_can_request_a_certificate_or_write_an_issuer(annotation):
     (plain,), (annotated,) = (
         documents(ingress("web", spec=with_tls("a", "a.test"), **one)) for one in ({}, annotation)
     )
-    team = rights("service:write:*")
+    team = authorizer_with("service:write:*")
     assert (may_manage(team, plain), may_manage(team, annotated)) == (True, False)
     assert set(REQUEST_KINDS) & set(TEAM_KINDS) == {"Ingress"}
 

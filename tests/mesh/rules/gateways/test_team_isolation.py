@@ -26,7 +26,7 @@ from tests.support.gateways.careless_team import GATEWAY, OTHER_HOSTS
 from tests.support.gateways.gateway_api import read, route, to
 from tests.support.gateways.ingresses import HOST, ingress, path
 from tests.support.resources.egress_manifests import service_entry
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
 INVALID = DirectResponse(500, "the route is invalid")
 
@@ -75,7 +75,7 @@ class Edge(gateway_api.Cluster):
 @pytest.mark.slow
 def test_a_thousand_resources_of_one_team_change_nothing_for_the_hosts_of_another():
     edge, rng = Edge(*careless_team.other_team()), random.Random(1)
-    team = rights("service:write:a-*", "service:write:/ns/a/*", "service:read:*")
+    team = authorizer_with("service:write:a-*", "service:write:/ns/a/*", "service:read:*")
 
     def of_other_team():
         rules = [edge.rule(target, host) for host in OTHER_HOSTS for target in ("/shop", "/shop/" + "ab" * 9000, "/")]

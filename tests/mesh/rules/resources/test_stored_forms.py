@@ -19,7 +19,7 @@ from mesh.state.store import Store
 from tests.support.host.needs import needs_history
 from tests.support.resources.ext_authz import EDGE, checked_route, custom, external_auth
 from tests.support.resources.field_table import manifest
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 from tests.tools.record_release import RELEASES, run_in_release
 
 pytestmark = needs_history
@@ -146,7 +146,9 @@ def test_an_entry_of_the_previous_release_does_not_differ_from_ours(previous, na
 
 def test_a_team_may_still_write_through_an_agent_of_the_previous_release(previous):
     names = "AuthorizationPolicy/default/dry-run", "AuthorizationPolicy/default/custom", "Canary/default/api"
-    require_resources({}, rights("service:write:api", "intention:write:api"), [previous[name].entry for name in names])
+    require_resources(
+        {}, authorizer_with("service:write:api", "intention:write:api"), [previous[name].entry for name in names]
+    )
 
 
 def test_the_migration_gives_the_rows_that_this_release_writes_and_leaves_the_others_alone(previous):

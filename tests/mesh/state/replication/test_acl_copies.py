@@ -81,7 +81,7 @@ class Datacenter:
         """As from a snapshot."""
         self.store = snapshot.restore_store(snapshot.capture(self.store)())
 
-    def rights(self, token_secret: str) -> set[Rule] | None:
+    def authorizer(self, token_secret: str) -> set[Rule] | None:
         token = self.table.token_of(token_secret)
         return None if token is None else set(rules_of(token, self.table, "any"))
 
@@ -156,7 +156,7 @@ def test_the_size_of_an_update_is_proportional_to_the_change():
     assert follow(here, there) == 1
     there.write(AclSet(AclToken("local", secret("b"), is_local=True)))
     assert follow(here, there) == 0
-    assert here.rights(secret("b")) is None
+    assert here.authorizer(secret("b")) is None
 
 
 def test_a_restarted_server_can_still_send_incremental_updates():
@@ -173,7 +173,7 @@ def test_a_replaced_primary_causes_a_full_sync():
     assert here.table.source.index >= other.table.index
     follow(here, other)
     assert here.table.copies == {("policy", "q")}
-    assert here.rights(secret("t")) is None
+    assert here.authorizer(secret("t")) is None
 
 
 def test_a_primary_that_lost_its_last_entries_causes_a_full_sync():
@@ -199,13 +199,13 @@ def test_a_datacenters_earlier_objects_stay_unless_the_primary_has_the_same():
         AclSet(AclToken("other", secret("c"))),  # the same secret, as of the same configuration file
     )
     follow(here, there)
-    assert here.rights(secret("a")) == {Rule("key", "mine", is_prefix=False, level="read")}
-    assert here.rights(secret("b")) == {Rule("key", "theirs", is_prefix=False, level="read")}
+    assert here.authorizer(secret("a")) == {Rule("key", "mine", is_prefix=False, level="read")}
+    assert here.authorizer(secret("b")) == {Rule("key", "theirs", is_prefix=False, level="read")}
     assert here.table.token_of(secret("c")).accessor == "other"
     assert here.table.select("policy", "shop") == (policy_of(there, "theirs"),)
     there.write(AclDelete("token", ("b",)), AclDelete("policy", ("theirs",)))
     follow(here, there)
-    assert here.rights(secret("b")) is None
+    assert here.authorizer(secret("b")) is None
     assert here.table.select("policy", "shop") == (policy_of(here, "mine"),)
 
 
@@ -237,7 +237,7 @@ def test_acls_cannot_be_bootstrapped_beside_replicated_tokens():
     there.write(AclSet(AclToken("a", secret("a"))))
     follow(here, there)
     here.write(AclBootstrap(AclToken("b", secret("b"))))
-    assert here.rights(secret("b")) is None
+    assert here.authorizer(secret("b")) is None
 
 
 def test_deleting_an_auth_method_deletes_no_replicated_tokens():
@@ -249,8 +249,8 @@ def test_deleting_an_auth_method_deletes_no_replicated_tokens():
         AclSet(AclToken("b", secret("b"), auth_method="corp", is_local=True)),
         AclDelete("auth-method", ("corp",)),
     )
-    assert here.rights(secret("a")) == set()
-    assert here.rights(secret("b")) is None
+    assert here.authorizer(secret("a")) == set()
+    assert here.authorizer(secret("b")) is None
 
 
 def test_a_replicated_object_becomes_local_when_it_is_written_locally():

@@ -30,7 +30,7 @@ from mesh.rules.traffic.graph import by_name
 from mesh.state.replication import overrides
 from mesh.state.replication import replica_batches as batches
 from tests.mesh.state.replication_sites import EMPTY, Site, defaults, federation, resource, rule, sources
-from tests.support.state.acl_states import rights
+from tests.support.state.acl_states import authorizer_with
 
 
 def test_a_change_costs_only_its_own_entry_and_an_equal_state_costs_nothing():
@@ -209,7 +209,7 @@ def test_a_replacement_that_has_not_reached_the_primary_gets_the_replicas_of_its
 def test_deleting_an_override_needs_the_permission_to_write_the_entry_that_it_uncovers():
     _, secondary = federation(defaults(**{"mesh-intentions": "audit"}), defaults("db"))
     secondary.write(defaults(), defaults("db", "tcp"))
-    owner = rights("service:write:api", "service:write:db")
+    owner = authorizer_with("service:write:api", "service:write:db")
     require_write(secondary.store, owner, ConfigEntryDelete("service-defaults", "db"))
     with pytest.raises(PermissionDenied, match="audit mode"):
         require_write(secondary.store, owner, ConfigEntryDelete("service-defaults", "API"))
