@@ -16,6 +16,7 @@ IN_WHEELS = {"libabseil": "google-re2", "pybind11": "google-re2", "yaml": "PyYAM
 VENDORED = {
     "llhttp": ("httptools", "MIT"),
     "http-parser": ("httptools", "MIT"),
+    "base64": ("librt", "BSD-2-Clause"),
 }
 ONLY_IN_FILE = {"requests-unixsocket": "Apache-2.0"}  # these wheels have a license file, but name no license
 PUBLIC_DOMAIN = "blessing"  # SQLite, whose package has no license file

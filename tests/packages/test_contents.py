@@ -70,14 +70,14 @@ def test_the_sbom_has_the_code_that_is_linked_statically(components):
     parts = {(name, part["name"]) for name, one in components.items() for part in one.get("components", ())}
     assert parts >= {
         *(("cryptography", "openssl"), ("cryptography", "pyo3"), ("bcrypt", "blowfish"), ("cffi", "libffi")),
-        *(("google-re2", "libabseil"), ("PyYAML", "yaml"), ("httptools", "llhttp")),
+        *(("google-re2", "libabseil"), ("PyYAML", "yaml"), ("httptools", "llhttp"), ("librt", "base64")),
     }
 
 
 def test_every_binary_of_a_wheel_has_been_checked_for_further_libraries(binaries):
     """If this fails, add the libraries that the new binary links statically to packaging/sbom.py."""
     found = {match[1] for name in binaries if (match := re.search(r"site-packages/(?!.*__mypyc)(\w+)", name))}
-    with_libraries = {"_cffi_backend", "bcrypt", "cryptography", "httptools", "re2", "yaml"}
+    with_libraries = {"_cffi_backend", "bcrypt", "cryptography", "httptools", "librt", "re2", "yaml"}
     assert found - with_libraries == {"agent", "charset_normalizer", "google", "mesh", "msgpack", "msgspec"}
 
 
