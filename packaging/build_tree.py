@@ -30,11 +30,11 @@ AWS_SERVICES = ("ec2", "ecs", "route53", "sts", "sso", "sso-oidc", "signin")  # 
 PREFIX = "/etc/mesh"
 # Parts of the standard library for development, terminals and desktops. GNU Readline is under the GPL.
 UNUSED_STANDARD = """__pycache__ site-packages config-* ensurepip idlelib pydoc_data test tkinter turtle* venv curses
-_curses* _tkinter* readline* _test* _xx* xx* _ctypes_test*"""
+_curses* _tkinter* readline* _test* _xx* xx* _ctypes_test* _remote_debugging*"""
 # Top-level modules that neither Mesh nor its libraries import: tools, protocols, and the fallbacks of C modules.
 UNUSED_MODULES = """unittest doctest.py pdb.py bdb.py pydoc.py pickletools.py optparse.py tabnanny.py pyclbr.py trace.py
 modulefinder.py xmlrpc wsgiref dbm shelve.py mailbox.py imaplib.py poplib.py wave.py _pydecimal.py _pyio.py
-_pydatetime.py"""
+_pydatetime.py _pyrepl profiling cProfile.py profile.py pstats.py"""
 # Tests, examples and translations, and what Rich needs for source code and Markdown.
 UNUSED_INSTALLED = """bin .lock mesh-*/direct_url.json **/*.pyi trio/_tests trio/_core/_tests acme/_internal/tests
 botocore/data/*/*/examples-1.json pygments pygments-* markdown_it* mdurl* apprise/i18n"""
@@ -120,7 +120,7 @@ def add_mesh(tree: Path, work: Path) -> None:
     remove_unused(site)
     # Stripping can damage a library that auditwheel has patched. These have no patches, and most of the symbols.
     unstripped = ("yaml/*.so", "msgpack/*.so", "httptools/*/*.so", "msgspec/*.so", "cryptography/**/*.so", "*.so")
-    unstripped += ("re2/*.so", "bcrypt/*.so", "google/_upb/*.so", "charset_normalizer/*.so")
+    unstripped += ("re2/*.so", "bcrypt/*.so", "google/_upb/*.so", "charset_normalizer/*.so", "librt/*.so")
     run(binutil("strip"), "--strip-unneeded", *(path for pattern in unstripped for path in site.glob(pattern)))
     shutil.copy(ROOT / "packaging/files/sitecustomize.py", site)
     shutil.copy(ROOT / "packaging/files/mesh", tree / "bin")

@@ -6,6 +6,8 @@ assertions, and the docstrings of classes, which describe the API's schemas.
 
 Functions also lose their annotations. Python would compile those of each function into a further function, and a pod
 would keep 15,000 of them. Classes keep theirs, which declare their fields.
+
+The standard library's bytecode replaces its sources, which would only add their lines to tracebacks.
 """
 
 import ast
@@ -47,10 +49,14 @@ def bytecode(source: bytes, name: str) -> bytes:
 
 
 def main(folder: Path) -> None:
-    for path in folder.rglob("*.py"):
-        cached = Path(importlib.util.cache_from_source(str(path)))
+    for path in sorted(folder.rglob("*.py")):
+        name = f"/{path.relative_to(folder.parent)}"
+        is_standard = "/site-packages/" not in name
+        cached = path.with_suffix(".pyc") if is_standard else Path(importlib.util.cache_from_source(str(path)))
         cached.parent.mkdir(exist_ok=True)
-        cached.write_bytes(bytecode(path.read_bytes(), f"/{path.relative_to(folder.parent)}"))
+        cached.write_bytes(bytecode(path.read_bytes(), name))
+        if is_standard:
+            path.unlink()
 
 
 if __name__ == "__main__":

@@ -21,7 +21,7 @@ def function():
 
 
 def test_only_classes_and_commands_keep_their_docstrings_and_assertions_stay(tmp_path):
-    sources = [tmp_path / "lib/library.py", tmp_path / "lib/agent/cli/command.py"]
+    sources = [tmp_path / "lib/site-packages/library.py", tmp_path / "lib/site-packages/agent/cli/command.py"]
     sources[1].parent.mkdir(parents=True)
     for path in sources:
         path.write_text(SOURCE)
@@ -38,6 +38,15 @@ library.function()
     assert result.stdout.splitlines() == ["['', 'Class.', '', '']", "['Module.', 'Class.', 'Method.', 'Function.']"]
     assert 'library.py", line 8, in function' in result.stderr
     assert result.stderr.endswith("AssertionError\n")
+
+
+def test_the_standard_library_is_imported_without_its_sources(tmp_path):
+    (package := tmp_path / "lib/standard").mkdir(parents=True)
+    (package / "__init__.py").write_text("NAME = 'standard'")
+    runpy.run_path(str(ROOT / "packaging/bytecode.py"))["main"](tmp_path / "lib")
+    assert [path.name for path in package.iterdir()] == ["__init__.pyc"]
+    program = "import standard; print(standard.NAME)"
+    assert subprocess.check_output([sys.executable, "-c", program], cwd=package.parent, text=True) == "standard\n"
 
 
 ANNOTATED = """import dataclasses
