@@ -9,7 +9,7 @@ import yaml
 
 from tests.k8s.control.custom_resources import GATEWAY_API, define
 from tests.k8s.pods.shop import Shop, container, create_namespace, deployment, idle_pod, service
-from tests.k8s.support import ROOT, SYSTEM, apply, eventually, get, install_chart, kubectl, mesh, rolled_out, run
+from tests.k8s.support import ROOT, SYSTEM, apply, eventually, get, grant, install_chart, kubectl, mesh, rolled_out, run
 from tests.support.gateways.gateway_api import gateway, listener, route
 
 EXAMPLES = ROOT / "examples/monitoring"
@@ -72,6 +72,7 @@ def cluster():
     create_namespace("sidecars", "sidecar")
     apply(service("api"), deployment("v1"), namespace="sidecars")
     SHOP.deploy()
+    grant(SHOP.name)
     edge = gateway(listener(port=PORT), namespace=SHOP.name)
     apply(edge, route("api", namespace=SHOP.name, parentRefs=[{"name": "edge"}]))
     SHOP.authorize("monitoring", "ALLOW", namespaces=["monitoring"])
