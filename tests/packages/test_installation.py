@@ -138,6 +138,10 @@ def test_bash_completes_commands(installed):
     assert installed.require("COMP_LINE='mesh memb' mesh mesh memb mesh") == "members"
 
 
+def test_the_deb_runs_the_demo(installed):
+    installed.require("timeout 300 mesh demo -once")
+
+
 def test_the_tarball_runs_anywhere_and_ignores_another_pythons_variables(installed):
     installed.require("mkdir 'my tools'; tar -C 'my tools' -xf /packages/*.tar.gz")
     installed.require("PYTHONHOME=/none timeout 300 'my tools'/mesh-*/bin/mesh demo -once")
