@@ -25,8 +25,7 @@ from mesh.proxy.sidecar_config import TargetConfig
 from mesh.proxy.telemetry.access_log.connection import LoggedConnection
 from mesh.proxy.telemetry.access_log.values import response_code
 from mesh.proxy.telemetry.collector import PATH_LENGTH_MAX, Resource
-from mesh.proxy.telemetry.stalls import ABANDON_S
-from mesh.proxy.telemetry.streams import BODY_S_MIN, is_stream
+from mesh.proxy.telemetry.stalls import ABANDON_S, BODY_S_MIN, is_stream
 from mesh.proxy.telemetry.success import failure_cause, is_error, request_outcome, status_class, status_of_grpc
 from mesh.proxy.telemetry.trace_context import TraceContext
 from mesh.proxyconfig.listener import ListenerConfig, StatsConfig

@@ -11,8 +11,7 @@ from agent.dataplane.telemetry.metrics import StallCounts
 from agent.dataplane.upstream.target import PooledTarget
 from mesh.proxy.grpc_status import status_of_call
 from mesh.proxy.http_exchange import Exchange
-from mesh.proxy.telemetry.stalls import ABANDON_S, Operations, Waiting, find_stalled
-from mesh.proxy.telemetry.streams import is_event_stream
+from mesh.proxy.telemetry.stalls import ABANDON_S, Operations, Waiting, find_stalled, is_event_stream
 from mesh.proxy.telemetry.success import request_outcome
 from mesh.traffic_metrics.instances import CANCELLED, STALLED
 

@@ -1,4 +1,4 @@
-"""Detection of stalled requests among those in flight.
+"""Detection of stalled requests among those in flight, and of streams, which are meant to last.
 
 Age alone does not separate a hang from a long poll or a quiet stream. A request is therefore compared with the finished
 requests of its operation, on any instance and version: those with the same service, method and target, apart from IDs.
@@ -8,9 +8,11 @@ Without such evidence, a request is never taken for stalled.
 from collections.abc import Sequence
 from typing import Final
 
-from mesh.http.head import RequestHead
+from mesh.http.head import RequestHead, ResponseHead
 from mesh.http.path_templates import target_shape
+from mesh.proxy.grpc_call import TIMEOUT
 from mesh.proxy.grpc_status import is_grpc
+from mesh.traffic_metrics.memory import LONG_CALL_S
 
 STALL_S: Final = 5.0  # without progress
 ABANDON_S: Final = 1.0  # a client that leaves after this long without progress has given up waiting
@@ -19,10 +21,26 @@ SUCCESSES_MIN: Final = 10
 MARGIN: Final = 2.0  # times the operation's longest duration
 SINGLED_OUT_MIN: Final = 8  # requests; so many do not all go to one of several instances by chance
 LONGEST_KEPT_S: Final = 86_400.0
+BODY_S_MIN: Final = 0.01  # a response that ends sooner after its headers is not examined for a stream
 OPERATIONS_MAX: Final = 256  # per listener; the least recently seen is dropped
 _USUAL_SHARE: Final = 0.8  # of the samples of `LastReplies`
 _SAMPLES_MIN: Final = 5  # one connection gives so many in a minute
 _SAMPLES_MAX: Final = 128  # the latest
+
+
+def is_event_stream(response: ResponseHead) -> bool:
+    """Return whether a response has server-sent events."""
+    return (response.header(b"content-type") or b"").lower().startswith(b"text/event-stream")
+
+
+def is_stream(request: RequestHead, response: ResponseHead, body_s: float) -> bool:
+    """Return whether a response that has lasted for `body_s` after its headers is an event stream or a gRPC stream.
+
+    A gRPC stream has the headers of a unary call, whose server may send them before it does its work. Such a call is
+    taken for a stream only if it lasts long and has no deadline.
+    """
+    is_grpc_stream = body_s >= LONG_CALL_S and is_grpc(response) and request.header(TIMEOUT) is None
+    return is_grpc_stream or is_event_stream(response)
 
 
 class Operation:
