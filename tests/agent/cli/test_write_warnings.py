@@ -1,4 +1,4 @@
-"""A problem with a written object has the same prefix, whichever command writes it and whoever finds it."""
+"""Every command prints a problem with a written object as a warning."""
 
 import json
 from functools import partial
