@@ -284,7 +284,8 @@ class Pods:
         if pod.has_rules is None:
             pod.has_rules = await pod.network.has_rules()
         listed = (self._agent.workloads or {}).get(pod.ref.uid)
-        if pod.has_rules or (listed is None and self._agent.workloads is not None):
+        is_outside = listed is None and self._agent.workloads is not None
+        if pod.has_rules or is_outside or pod.ref.uid in self._seen_outside:  # a list may have passed during the await
             pod.may_be_missed = False
         if pod.may_be_missed and listed is not None:
             with _outside_table(pod) as table:

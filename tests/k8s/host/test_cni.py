@@ -2,8 +2,10 @@
 
 import itertools
 import json
+import os
 import random
 import select
+import shutil
 import signal
 import socket
 import subprocess
@@ -219,6 +221,30 @@ def test_a_running_pod_joins_only_once_its_probes_can_pass_and_a_later_loss_is_r
     node.run("nft", "delete", "table", "inet", pod.link)
     wait_until(lambda: "urgptr" not in pod.run("nft", "list", "ruleset"))
     assert node.reaches(pod.v4, 8081, [listener]) == 8081
+
+
+def test_a_pod_that_is_labelled_during_its_first_inspection_does_not_count_as_missed(node, tmp_path, monkeypatch):
+    hook = "type filter hook postrouting priority 200"
+    node.run("nft", table_script("network", chain("a", hook, "tcp urgptr set 0")))
+    pod = node.pod()
+    node.start_process(pod)
+    block_probe_source(node, pod)
+    pod.listen(8081)
+    slow_nft, held = tmp_path / "slow/nft", tmp_path / "held"
+    slow_nft.parent.mkdir()
+    is_held = f"[ -e {held} ] && [ /proc/self/ns/net -ef {pod.path} ]"
+    slow_nft.write_text(f'#!/bin/sh\nwhile {is_held}; do sleep 0.05; done\nexec {shutil.which("nft")} "$@"\n')
+    slow_nft.chmod(0o755)
+    held.touch()
+    monkeypatch.setenv("PATH", str(slow_nft.parent), prepend=os.pathsep)
+    daemon = node.daemon().start_agent()
+    other = node.pod()
+    node.start_process(other)
+    daemon.assign(pod.workload(probe_ports=(8081,)), other.workload())
+    wait_until(lambda: other.has_rules)  # so the new list has arrived
+    held.unlink()
+    wait_until(lambda: any("the network blocks both" in one.message for one in daemon.problems))
+    assert not pod.has_rules
 
 
 def test_a_successor_leaves_a_pod_with_blocked_probes_outside_but_captures_a_missed_one(node):
