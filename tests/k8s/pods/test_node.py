@@ -3,6 +3,8 @@
 import os
 import signal
 
+import pytest
+
 from tests.k8s.pods.node_agent import (
     container_pid,
     container_status,
@@ -12,7 +14,7 @@ from tests.k8s.pods.node_agent import (
     node_pods,
     upgrade_node_agent,
 )
-from tests.k8s.pods.shop import idle_pod, is_ready
+from tests.k8s.pods.shop import deployment, idle_pod, is_ready
 from tests.k8s.pods.traffic import TrafficTests, catalog_pods, is_served
 from tests.k8s.support import CALLERS, PATIENCE_S, SERVERS, apply, eventually, get, mesh, scale_controller
 from tests.support import crashes
@@ -42,8 +44,19 @@ class TestNodeMode(TrafficTests):
         assert catalog_pods(f"web_{shop.name}") == ["web"]
         assert not [line for line in mesh("members").splitlines() if old in line and "left" not in line]
 
-    def test_no_request_fails_while_hung_agents_are_replaced(self, shop):
-        """The callers' agent hangs first, and then the one of all the servers."""
+    @pytest.fixture
+    def second_node_replica(self, shop):
+        """Run one more pod of `api`, on the callers' node."""
+        replica = deployment("v3", CALLERS)
+        replica["spec"]["template"]["spec"]["serviceAccountName"] = "api"
+        apply(replica, namespace=shop.name)
+        eventually(lambda: "v3" in shop.versions(10))
+        yield
+        shop.kubectl("delete", "deployment/api-v3", "--cascade=foreground")
+        eventually(lambda: shop.versions(10), lambda seen: seen == {"v1", "v2"})
+
+    def test_no_request_fails_while_hung_agents_are_replaced(self, shop, second_node_replica):
+        """Nobody can follow the readiness of a failed agent's pods, so the other node's pods take the calls."""
         with shop.no_request_fails():
             for node in (CALLERS, SERVERS):
                 pod = node_pod(node)
