@@ -26,6 +26,7 @@ from agent.cli.setup import outside_clients
 from agent.cli.setup.changes import Changes
 from agent.cli.setup.local_agent import systemctl
 from agent.cli.setup.own_units import unit_state
+from agent.common.config.documents import CLOSED_PORTS_FOLDER
 from agent.root import redirection_records
 from agent.system.net.listening import Listener
 from agent.system.net.nft import RulesRejected, run_nft
@@ -34,7 +35,7 @@ from mesh.errors import ConfigError, Refused
 from mesh.model.addresses.discovered import CLOSED_PORTS_FILE
 from mesh.workloads.plain_rules import TABLE, plain_rules
 
-FOLDER: Final = CONFIG_DIR / "closed-ports"  # the agent reads no subfolder
+FOLDER: Final = CONFIG_DIR / CLOSED_PORTS_FOLDER
 UNIT: Final = "mesh-closed-ports.service"
 LOAD_COMMAND: Final = "mesh workloads close-ports"
 _AUTOMATIC: Final = DATA_DIR / CLOSED_PORTS_FILE

@@ -271,7 +271,9 @@ _SUSPECTS = (
     (("YAML",), re.compile(r"[:-] \{\w+\}[^\s,\]}]"), "a placeholder in braces; replace it with a value"),
 )
 
-NOTIFICATIONS_FILE = "notifications/settings.json"  # of `mesh check`; agents do not read subdirectories
+# Commands keep these in the agent's configuration directory. Agents do not read subdirectories.
+NOTIFICATIONS_FILE = "notifications/settings.json"
+CLOSED_PORTS_FOLDER = "closed-ports"
 ENDINGS = ", ".join(f".{suffix}" for suffix in FORMATS)
 
 

@@ -18,6 +18,7 @@ from agent.common.config.advertise import advertised_address
 from agent.common.config.audit import audit_files
 from agent.common.config.checks import check, ip_address
 from agent.common.config.documents import (
+    CLOSED_PORTS_FOLDER,
     ENDINGS,
     FORMATS,
     NOTIFICATIONS_FILE,
@@ -131,9 +132,16 @@ def _files_of(directory: Path, format_name: str) -> list[Path]:
             continue
         elif not path.is_dir():
             notice(f"{path}: not read: its name ends in none of {ENDINGS}; rename it or set -config-format")
-        elif any(suffix_of(inner) in FORMATS and not inner.match(NOTIFICATIONS_FILE) for inner in path.glob("*")):
+        elif any(map(_looks_like_configuration, path.glob("*"))):
             notice(f"{path}: not read: a subdirectory needs a -config-dir of its own")
     return read
+
+
+def _looks_like_configuration(path: Path) -> bool:
+    """Return whether a file in a subdirectory may be meant for the agent. Those of Mesh's own commands are not."""
+    return suffix_of(path) in FORMATS and not (
+        path.match(NOTIFICATIONS_FILE) or path.parent.name == CLOSED_PORTS_FOLDER
+    )
 
 
 def _raw_definitions(given: RawSettings) -> dict[str, Any]:

@@ -166,6 +166,15 @@ def test_ignored_files_in_a_folder_are_named(tmp_path: Path) -> None:
     ]
 
 
+def test_a_subdirectory_with_configuration_is_named_unless_a_command_wrote_it(tmp_path: Path) -> None:
+    for name in ("services/web.json", "closed-ports/web.json", "notifications/settings.json", "certs/ca.pem"):
+        (tmp_path / name).parent.mkdir()
+        written(tmp_path, name, "")
+    with collect_warnings(lenient=False) as notices:
+        load({"data-dir": "/d", "bind": "127.0.0.1"}, [tmp_path])
+    assert notices == [f"{tmp_path}/services: not read: a subdirectory needs a -config-dir of its own"]
+
+
 def test_durations_without_a_unit_are_rejected_except_in_files_of_an_earlier_release(tmp_path: Path) -> None:
     path = written(
         tmp_path, "a.hcl", '''data_dir = "/d"
