@@ -311,7 +311,7 @@ SCENARIOS = {
             "-issuer": Sample("-issuer https://127.0.0.1:14001", "127.0.0.1:14001"),
             "-ttl": Sample("-ttl 10m", '"10m0s"', "-ttl 20m", '"20m0s"', "-ttl="),
             "-branch": Sample("-branch stable", "heads/stable", "-branch next", "heads/next", "-branch="),
-            "-tag": Sample("-tag 'v*'", "tags/v", "-tag 'r*'", "tags/r", "-tag="),
+            "-tag": Sample("-tag 'v*'", "tags/v", "-tag 'r*'", "tags/r", "-tag= -branch last"),
             "-claim": Sample("-claim environment=prod", "prod", "-claim actor=ann", "value.actor", "-claim actor=", keeps_first=True),
         },
         other_modes=("-gitlab",),

@@ -16,7 +16,7 @@ from agent.cli.common.known_services import warn_unknown
 from agent.cli.common.live_calls import calls_in_cluster, confirm_cut, yes_flag
 from agent.cli.common.output import print_columns, print_json, printable
 from agent.cli.common.propagation import waits_for_proxies
-from agent.cli.common.repeats import Setting, is_given, reset_flag
+from agent.cli.common.repeats import Setting, reset_flag
 from agent.cli.service_mesh.gateway import MESH_PORT
 from agent.cli.setup import intentions
 from agent.cli.setup.changes import Changes, dry_run_flag, transaction
@@ -183,8 +183,6 @@ def _job(name: str, flags: dict[str, Any]) -> Job | None:
         return None
     if (github and gitlab) or flags["valid_s"] is not None:
         raise click.UsageError("specify only one of -github, -gitlab and -invitation-ttl")
-    if is_given("branch") and not (branches or tags):  # as from an unset variable, which must not admit `main`
-        branches = ("",)
     if wrong := [one for one in branches if not re.fullmatch(f"(?!refs/){_CLAIM_VALUE}", one)]:
         raise click.UsageError(f"-branch {wrong[0]!r} is not the name of one branch, such as main")
     if wrong := [tag for tag in tags if not re.fullmatch(f"(?!refs/){_CLAIM_VALUE}", tag.replace("*", "x"))]:

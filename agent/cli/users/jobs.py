@@ -189,6 +189,9 @@ def admit_job(changes: Changes, api: Api, given: Job) -> str:
     flags, is_edited = repeat.flags, bool(former) and not (stored or repeat.is_reset)
     if is_edited and any(map(is_given, ("branch", "tag", "claim"))):
         raise Refused(f"the binding rule of {given.method} was edited; edit it again, or replace it with -reset")
+    has_refs = flags["branch"] or flags["tag"] or "ref" in flags["claim"]
+    if not has_refs and any(map(is_given, ("branch", "tag"))):  # as from an unset variable, which must not admit `main`
+        raise Refused("an empty -branch or -tag leaves no branch and no tag; specify one, such as -branch main")
     branches = flags["branch"] or (() if flags["tag"] else ("main",))
     job = replace(given, branches=branches, tags=flags["tag"], overrides=flags["claim"])
     _require_possible(job)

@@ -59,6 +59,27 @@ def test_an_edited_binding_rule_is_not_replaced(world):
     assert "-reset drops the edits of its binding rule: Selector" in world.mesh(f"{ADD} -github 42 -reset")
 
 
+@pytest.mark.parametrize("empty", ["-branch=", "-tag=", "-branch= -tag="])
+def test_an_empty_branch_or_tag_does_not_admit_main(world, empty):
+    with pytest.raises(Refused, match="leaves no branch and no tag"):
+        world.mesh(f"{ADD} -github 42 {empty}")
+    assert not admits(world, "refs/heads/main")
+
+
+@pytest.mark.parametrize(("first", "last"), [("-branch=", "-tag="), ("-tag=", "-branch=")])
+def test_an_empty_flag_removes_the_branches_or_the_tags_but_not_both(world, first, last):
+    def admitted():
+        return [ref for ref in ("heads/main", "heads/next", "tags/v1") if admits(world, f"refs/{ref}")]
+
+    world.mesh(f"{ADD} -github 42 -branch next -tag v*")
+    world.mesh(f"{ADD} -github 42 {first}")
+    kept = ["tags/v1" if first == "-branch=" else "heads/next"]
+    assert admitted() == kept
+    with pytest.raises(Refused, match="leaves no branch and no tag"):
+        world.mesh(f"{ADD} -github 42 {last}")
+    assert admitted() == kept
+
+
 def test_a_tag_pattern_admits_only_its_tags_and_their_releases(world):
     with pytest.raises(Refused, match="runs for a tag"):
         world.mesh(f"{ADD} -github 42 -claim event_name=release")

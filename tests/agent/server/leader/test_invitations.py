@@ -135,7 +135,7 @@ def test_a_job_with_another_or_a_missing_claim_is_no_user(platform, own, others)
     assert not any(user(own | {name: value}) for name in own for value in (others[name], ""))
 
 
-@pytest.mark.parametrize("branch", ['a" or value.ref != "a', "release/*", "refs/tags/v1", ""])
+@pytest.mark.parametrize("branch", ['a" or value.ref != "a', "release/*", "refs/tags/v1"])
 def test_a_branch_that_the_selector_would_misread_is_rejected(branch):
     result = CliRunner().invoke(cli, ["user", "add", "deploy", "-github", "42", "-calls", "db", "-branch", branch])
     assert "is not the name of one branch" in result.output
