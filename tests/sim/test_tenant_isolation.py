@@ -87,7 +87,7 @@ FAULTS = {
     "an image's labels count": ("labels", labels, "operator_labels", lambda merged, _: merged),
     "a host sets its node's address": ("address", commands, "require_host_node", lambda *_: None),
     "a host advertises another's address": ("address", host_addresses, "contests_address", lambda *_: False),
-    "a host takes a discovered address": ("discovered", host_addresses, "_takes_discovered_address", lambda *_: False),
+    "a host takes a discovered address": ("discovered", host_addresses, "_takes_node_address", lambda *_: False),
     "a route leads to a host's true address": ("diverted", discovered, "is_proven", lambda *_: True),
     "a host poses as a pod": ("address", host_addresses, "NODE_PORT_KEY", ""),
     "anybody starts learning": ("learning", permissions, "require_learning", lambda *_: None),
