@@ -74,11 +74,14 @@ async def risk_of_leaving(raft: RaftDriver, backend: ServerBackend, node_id: str
 
 
 def _missing_majority(voters: Sequence[ServerReport], silence_s_max: float) -> str:
-    """Describe the voters that are down, or return "" if the others are a majority."""
+    """Describe the voters that are down, or return "" if the others are a majority.
+
+    A new leader counts its election as a contact with each voter. Only a voter that has responded has a `last_index`.
+    """
     down = sorted(
         voter.name if voter.gossip_status != "none" else voter.address
         for voter in voters
-        if voter.gossip_status != "alive" or voter.last_contact_s > silence_s_max
+        if voter.gossip_status != "alive" or voter.last_contact_s > silence_s_max or not voter.last_index
     )
     if len(voters) - len(down) > len(voters) // 2:
         return ""

@@ -155,6 +155,18 @@ async def test_a_server_may_leave_only_while_the_other_voters_respond(autojump_c
         assert "no leader responds" in await leader.cluster.risk_of_leaving()
 
 
+async def test_a_new_leader_does_not_vouch_for_a_voter_that_has_never_responded_to_it(autojump_clock):
+    async with three_servers() as cluster:
+        leader = await cluster.wait_for_leader()
+        follower, dead = (one for one in cluster.servers() if one is not leader)
+        await until(lambda: all(len(one.cluster.raft.status.voters) == 3 for one in cluster.servers()))
+        await dead.kill()
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(leader.cluster.hand_over)
+            assert "1 of the 2 other voters cannot be reached" in await follower.cluster.risk_of_leaving()
+        assert follower.cluster.leadership.is_leader
+
+
 async def test_a_stopping_leader_hands_over_and_stays_a_voter():
     async with three_servers() as cluster:
         old = cluster.leader()
