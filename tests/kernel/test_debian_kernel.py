@@ -14,15 +14,15 @@ from tests.packages.machines import DEADLINE_S, ROOT
 from tests.support import crashes
 from tests.support.crashes.logs import log_file
 
-KERNEL_ROOT = ROOT / ".tools/kernel-root"
-pytestmark = pytest.mark.skipif(not KERNEL_ROOT.exists(), reason="run `.ci/run kernel`")
+KERNEL_ROOT, PYTHON = ROOT / ".tools/kernel-root", ROOT / ".tools/kernel-python"
+pytestmark = pytest.mark.skipif(not PYTHON.exists(), reason="run `.ci/run kernel`")
 
 UNIT = """[Unit]
 DefaultDependencies=no
 SuccessAction=reboot-immediate
 FailureAction=reboot-immediate
 [Service]
-ExecStart=python3 /opt/guest.py
+ExecStart=/usr/local/bin/python3 /opt/guest.py
 StandardOutput=tty
 """
 
@@ -38,6 +38,7 @@ def _dependencies(requirements):
 
 def _build_disk(root, disk):
     subprocess.run(["cp", "-a", f"{KERNEL_ROOT}/.", root], check=True)
+    subprocess.run(["cp", "-a", PYTHON / "bin", PYTHON / "lib", root / "usr/local"], check=True)
     for path in (root / "usr/lib/modules").rglob("nft_fib*"):
         path.unlink()
     sources = {
