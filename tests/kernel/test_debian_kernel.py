@@ -45,7 +45,7 @@ def _build_disk(root, disk):
         ROOT / "agent",
         ROOT / "mesh",
         ROOT / "tests/kernel/guest.py",
-        *_dependencies(["trio", "msgspec", "jeepney", "typing_extensions"]),
+        *_dependencies(distribution("mesh").requires),
     }
     subprocess.run(["cp", "-a", *sources, root / "opt"], check=True)
     compileall.compile_dir(root / "opt", quiet=1)
