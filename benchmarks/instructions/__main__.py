@@ -25,10 +25,6 @@ def _commit(name: str) -> str:
     return commit[:8]
 
 
-def _measure(name: str, build: str, *, istio_metrics: bool = False) -> Profile:
-    return measure(CASES[name], REPOSITORY / ".tools" / build, istio_metrics=istio_metrics)
-
-
 def report(results: dict[str, list[Profile]], release: str, functions: int) -> int:
     """Print the current and the released profile of each title, and return the exit status."""
     page.print_heading("Call", "Instructions", release, "Change", "System calls", release, "Change")
@@ -65,8 +61,8 @@ def main() -> int:
     subprocess.run(install, env=os.environ | {"RELEASE": options.release}, check=True)
     builds = "compiled", f"compiled-{options.release}"
     with ProcessPoolExecutor(WORKERS) as pool:
-        runs = {name: [pool.submit(_measure, name, build) for build in builds] for name in options.only}
-        with_istio = pool.submit(_measure, "realistic", builds[0], istio_metrics=True) if "realistic" in runs else None
+        runs = {name: [pool.submit(measure, name, build) for build in builds] for name in options.only}
+        with_istio = pool.submit(measure, "realistic", builds[0], istio_metrics=True) if "realistic" in runs else None
         results = {CASES[name].title: [run.result() for run in pair] for name, pair in runs.items()}
     status = report(results, options.release, options.functions)
     if with_istio is not None:

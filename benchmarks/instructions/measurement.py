@@ -8,10 +8,10 @@ from pathlib import Path
 
 import msgspec
 
-from benchmarks.instructions.cases import Case, HttpApplication
+from benchmarks.instructions.cases import CASES, Case, HttpApplication
 from benchmarks.instructions.lockstep import START, Lockstep
 from benchmarks.instructions.profiles import Profile
-from benchmarks.peers import APPLICATION_PORT, MTLS_HOP, TWO_HOPS, InstalledAgent
+from benchmarks.peers import APPLICATION_PORT, MTLS_HOP, REPOSITORY, TWO_HOPS, InstalledAgent
 from benchmarks.realistic.deployment import COLLECTOR_PORT, resources
 from benchmarks.realistic.workloads import AUTHORITY, SERVICES
 from tests.support.agents.processes import wait_until
@@ -41,8 +41,9 @@ mesh_command.main()
 """
 
 
-def measure(case: Case, installation: Path, *, istio_metrics: bool = False) -> Profile:
-    """Return the cost of one call. `installation` is a virtual environment."""
+def measure(case_name: str, build: str, *, istio_metrics: bool = False) -> Profile:
+    """Return the cost of one call. `build` is the name of a virtual environment in `.tools`."""
+    case, installation = CASES[case_name], REPOSITORY / ".tools" / build
     with tempfile.TemporaryDirectory() as name, Lockstep(Path(name)) as worker:
         collector, access_log = loopback_address(), Path(name, "access.log")
         environment = {"PATH": os.environ["PATH"]}
@@ -55,7 +56,7 @@ def measure(case: Case, installation: Path, *, istio_metrics: bool = False) -> P
         settings = {"connect": {"initial_protocol": "auto"}, "proxy_workers": 1}  # `PREVIOUS` needs the first
         agent = InstalledAgent("host", Path(name), environment=environment, settings=settings)
         agent.program = f"{name}/recording-agent"
-        Path(agent.program).write_text(f"#!{installation.absolute()}/bin/python{_RECORDING_AGENT}")
+        Path(agent.program).write_text(f"#!{installation}/bin/python{_RECORDING_AGENT}")
         Path(agent.program).chmod(0o700)
         with agent.serving():
             if istio_metrics:
