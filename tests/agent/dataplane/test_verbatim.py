@@ -385,7 +385,7 @@ async def test_interim_responses_wait_for_a_caller_that_does_not_read(autojump_c
         await (await played.client()).send_all(REQUEST)
         app, _ = await played.first_request()
         with trio.move_on_after(5) as blocked:
-            for _ in range(400):
+            for _ in range(3000):  # the kernel may buffer 36 MiB for each of the three connections
                 await app.send_all(b"HTTP/1.1 103 Hints\r\nLink: %b\r\n\r\n" % (b"a" * 50_000))
         assert blocked.cancelled_caught
 

@@ -313,6 +313,7 @@ async def check_entrance(mesh: Entrances, entrance: str, way: Way, request: Requ
 
 
 @pytest.mark.extended
+@pytest.mark.sources  # `entrances` replaces `original_destination`
 async def test_explanations_agree_with_the_callers_status_at_every_entrance(autojump_clock):
     reached: Counter[str] = Counter()
     for seed in SEEDS:
