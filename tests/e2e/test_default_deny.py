@@ -66,7 +66,8 @@ def test_a_host_without_a_setting_inherits_the_deny_of_the_servers(tmp_path, pro
             client.start(ALLOW)
             server.wait_ready()
             wait_until(lambda: allows(client) is not None)
-            client.wait_for_proxies()
+            # An Envoy reconnects to its restarted agent only after a backoff.
+            wait_until(lambda: json.loads(client.get("/v1/mesh/propagation") or "{}").get("Complete"))
             assert (mesh.ask()[0], allows(server), allows(client)) == (403, False, False)
             client.put(f"/v1/connect/intentions/exact?{PAIR}", {"Action": "allow"})
             wait_until(lambda: mesh.ask()[0] == 200)

@@ -62,6 +62,7 @@ def test_an_open_connection_without_a_certificate_gets_no_route_that_needs_one(m
     with closing(Peer(browser(ca).wrap_socket(connection, server_hostname=HOST))) as anonymous:
         assert status_on(anonymous, "/public") == 200
         mesh.apply(*site(after, "/private"))
-        assert mesh.request(443, "/private", host=HOST, tls=browser()).status == CLOSED
         assert status_on(anonymous, "/private") == (in_envoy if proxies.is_envoy(GATEWAY) else CLOSED)
+    # A failed write stays in OpenSSL's error queue of this thread, and would fail the next read of an open connection.
+    assert mesh.request(443, "/private", host=HOST, tls=browser()).status == CLOSED
     assert (mesh.request(443, "/private", host=HOST, tls=partner).backend == "web") == (after == "MUTUAL")
