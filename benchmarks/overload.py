@@ -234,7 +234,6 @@ def main(arguments=()):
     with tempfile.TemporaryDirectory() as folder:
         agent = DevAgent("dev", Path(folder), f"-proxy-workers={options.workers}")
         with agent.serving():
-            wait_until(lambda: agent.request("GET", "/v1/config/proxy-defaults/global")[0] == 200)
             print_heading("Scenario", *options.proxies)
             for title, scenario, *values in ROWS:
                 if scenario.__name__ in options.scenarios:
