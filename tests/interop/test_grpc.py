@@ -1,5 +1,6 @@
 """Calls between gRPC's own client and server (its C core) through two sidecars."""
 
+import queue
 import threading
 from concurrent.futures import ThreadPoolExecutor
 
@@ -17,6 +18,7 @@ class Service(grpc.GenericRpcHandler):
     """What each method does is its name."""
 
     def __init__(self):
+        self.began = threading.Event()  # a call of `echo`
         self.ended = threading.Event()  # a cancelled call, here
 
     def service(self, details):
@@ -45,6 +47,7 @@ class Service(grpc.GenericRpcHandler):
         context.abort(grpc.StatusCode.UNKNOWN, body.decode())
 
     def echo(self, messages, context):
+        self.began.set()
         context.add_callback(self.ended.set)
         yield from messages
 
@@ -144,45 +147,71 @@ def test_statuses_and_their_texts_arrive_as_they_are(world):
     assert failed.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
+def open_echo(channel):
+    """Return the queue of a stream's messages, which None ends, and its responses. The server has begun to serve it."""
+    messages = queue.SimpleQueue()
+    responses = channel.stream_stream("/test.Service/echo")(iter(messages.get, None), timeout=6 * TIMEOUT_S)
+    messages.put(b"first")
+    assert next(responses) == b"first"
+    return messages, responses
+
+
 def test_instances_are_replaced_one_by_one_and_no_call_fails(tmp_path):
     pair = Pair(tmp_path)
     hops = pair.hops()
-    servers, calls, replaced = [], [], threading.Event()
+    servers, calls, replaced = [], [0] * 4, threading.Event()
 
     def begin(threads):
-        server = grpc.server(threads, (Service(),))
-        servers.append((server, server.add_insecure_port(f"{hops.address}:0")))
+        service = Service()
+        server = grpc.server(threads, (service,))
+        servers.append((server, service, server.add_insecure_port(f"{hops.address}:0")))
         server.start()
 
     def tell():
-        endpoints = tuple(EndpointConfig(str(port), hops.address, port) for _server, port in servers)
+        endpoints = tuple(EndpointConfig(str(port), hops.address, port) for *_, port in servers)
         hops.apply(target={"http2": "always", "plain": True, "endpoints": endpoints})
 
-    def call(method):
+    def call(caller, method):
         while not replaced.is_set():
-            calls.append(method(b"m", timeout=TIMEOUT_S))
+            method(b"m", timeout=TIMEOUT_S)
+            calls[caller] += 1
 
-    with ThreadPoolExecutor(32) as threads, ThreadPoolExecutor(4) as callers:
+    def wait_for_calls():
+        for caller, former in enumerate(calls.copy()):
+            while calls[caller] < former + 7 and not calling[caller].done():
+                replaced.wait(0.001)
+
+    with ThreadPoolExecutor(32) as threads, ThreadPoolExecutor(len(calls)) as callers:
         for _ in range(3):
             begin(threads)
         tell()
         with grpc.insecure_channel(f"{hops.address}:{hops.outbound_port}") as channel:
-            calling = [callers.submit(call, channel.unary_unary("/test.Service/unary")) for _ in range(4)]
+            method = channel.unary_unary("/test.Service/unary")
+            calling = [callers.submit(call, caller, method) for caller in range(len(calls))]
             try:
                 for _ in range(6):
                     begin(threads)
-                    server, _port = servers.pop(0)
+                    server, service, _port = servers.pop(0)
+                    service.began.clear()
+                    messages, responses = open_echo(channel)
+                    while not service.began.is_set():
+                        messages.put(None)
+                        assert list(responses) == []
+                        messages, responses = open_echo(channel)
                     tell()
-                    server.stop(TIMEOUT_S).wait()
-                    answered = len(calls)
-                    while len(calls) < answered + 50 and not any(one.done() for one in calling):
-                        threading.Event().wait(0.001)
+                    wait_for_calls()  # gRPC's `stop` cancels a call that has arrived but has no handler yet
+                    stopped = server.stop(TIMEOUT_S)
+                    wait_for_calls()
+                    messages.put(b"last")
+                    messages.put(None)
+                    assert list(responses) == [b"last"]
+                    assert stopped.wait(TIMEOUT_S)
             finally:
                 replaced.set()
             for one in calling:
                 one.result()
-        for server, _port in servers:
+        for server, *_ in servers:
             server.stop(None).wait()
-    assert len(calls) >= 300
+    assert sum(calls) >= 300
     pair.end_test()
     pair.close()
