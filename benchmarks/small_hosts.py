@@ -17,7 +17,7 @@ from tests.packages.cpu_quota import host_group
 from tests.packages.machines import COMPOSE_ROOT, ROOT, Machine, machines
 from tests.packages.workload_hosts import INSTALL
 
-LIMITS_MIB = 448, 384, 320
+LIMITS_MIB = 576, 512, 448, 384
 _STEPS = INSTALL, "docker compose restart -t 2", "sh -c 'mesh check; [ $? -le 2 ]'"
 _STEP_S_MAX = 120
 
