@@ -147,13 +147,19 @@ def test_statuses_and_their_texts_arrive_as_they_are(world):
     assert failed.value.code() is grpc.StatusCode.UNIMPLEMENTED
 
 
-def open_echo(channel):
-    """Return the queue of a stream's messages, which None ends, and its responses. The server has begun to serve it."""
-    messages = queue.SimpleQueue()
-    responses = channel.stream_stream("/test.Service/echo")(iter(messages.get, None), timeout=6 * TIMEOUT_S)
-    messages.put(b"first")
-    assert next(responses) == b"first"
-    return messages, responses
+def open_echo(channel, service):
+    """Open streams until one reaches this instance. Return the queue of its messages, and its responses."""
+    service.began.clear()
+    for _ in range(200):
+        messages = queue.SimpleQueue()
+        responses = channel.stream_stream("/test.Service/echo")(iter(messages.get, None), timeout=6 * TIMEOUT_S)
+        messages.put(b"first")
+        assert next(responses) == b"first"
+        if service.began.is_set():
+            return messages, responses
+        messages.put(None)
+        assert list(responses) == []
+    raise AssertionError("no stream has reached the instance")
 
 
 def test_instances_are_replaced_one_by_one_and_no_call_fails(tmp_path):
@@ -177,6 +183,7 @@ def test_instances_are_replaced_one_by_one_and_no_call_fails(tmp_path):
             calls[caller] += 1
 
     def wait_for_calls():
+        """Wait until each caller has finished its current call, and a few more."""
         for caller, former in enumerate(calls.copy()):
             while calls[caller] < former + 7 and not calling[caller].done():
                 replaced.wait(0.001)
@@ -192,12 +199,7 @@ def test_instances_are_replaced_one_by_one_and_no_call_fails(tmp_path):
                 for _ in range(6):
                     begin(threads)
                     server, service, _port = servers.pop(0)
-                    service.began.clear()
-                    messages, responses = open_echo(channel)
-                    while not service.began.is_set():
-                        messages.put(None)
-                        assert list(responses) == []
-                        messages, responses = open_echo(channel)
+                    messages, responses = open_echo(channel, service)
                     tell()
                     wait_for_calls()  # gRPC's `stop` cancels a call that has arrived but has no handler yet
                     stopped = server.stop(TIMEOUT_S)
