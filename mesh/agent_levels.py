@@ -21,7 +21,7 @@ class Release(msgspec.Struct, frozen=True, kw_only=True):
     formats: int
 
 
-PREVIOUS: Final = Release(name="0.9.0", level=13, formats=137)
+PREVIOUS: Final = Release(name="0.10.0", level=14, formats=138)
 AGENT_LEVEL: Final = PREVIOUS.level + 1
 
 

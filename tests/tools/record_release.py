@@ -36,6 +36,7 @@ FORMAT_LEVELS = {
     "cc2c5015": 134,
     "174bd849": 137,
     "89038bac": 137,
+    "75c03060": 138,
 }
 RELEASES = tuple(FORMAT_LEVELS)
 SECOND_KEY = "YW5vdGhlciBnb3NzaXAga2V5IG9mIHRoZSB0ZXN0cyE="
