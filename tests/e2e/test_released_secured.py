@@ -27,6 +27,7 @@ ADDRESSES = {
     "cc2c5015": "127.15.117.149",
     "174bd849": "127.219.253.147",
     "89038bac": "127.71.18.205",
+    "75c03060": "127.152.183.130",
 }
 LENIENT_RELEASE = "d954ec0b"  # it stored input that later releases reject
 only_lenient = pytest.mark.parametrize("release", [LENIENT_RELEASE], indirect=True)

@@ -209,7 +209,7 @@ stringData: {{client-secret: '{oidc_provider.CLIENT_SECRET}', cookie-secret: {_K
 ---
 extensionProviders:
   - name: sso
-    oidc: {{issuer: '{ISSUER}', clientId: mesh, credentialName: sso}}
+    oidc: {{issuer: '{ISSUER}', clientId: mesh, credentialName: sso, allowAllUsers: true}}
   - name: checker
     envoyExtAuthzHttp: {{service: checker, port: 80}}
   - name: errors
@@ -567,8 +567,7 @@ def call_api_as(name: str, server: Shell) -> str:
 
 def _save_backups(server: Shell, target: Path) -> None:
     server.require(f"mesh snapshot key >{SAVED}/recovery.key && mesh snapshot key -confirm")
-    flag = "-unencrypted" if "-unencrypted" in server.require("mesh snapshot save -h") else ""  # PREVIOUS lacks it
-    server.require(f"mesh snapshot save {flag} {target}/installed.snap")
+    server.require(f"mesh snapshot save -unencrypted {target}/installed.snap")
     server.require("rm /var/lib/mesh/backups/*.snap")  # makes the next scheduled backup due
     expect(server, f"cp /var/lib/mesh/backups/*.snap {target}/installed.encrypted")
 
