@@ -15,7 +15,7 @@ from agent.cluster.state.stored_inputs import journal_owner
 from agent.common.config import AgentConfig
 from agent.common.definitions.check import RENAMED_PREFIX, is_reserved_id
 from agent.common.definitions.sidecar import probes_absent_listener
-from agent.host.services.local_files import FILE_BYTES_MAX, LocalFiles, StoredCheck, StoredService
+from agent.host.services.local_files import FILE_BYTES_MAX, LocalFiles, StoredCheck, StoredResult, StoredService
 from agent.host.services.records import ServiceRecord, instance_behind
 from agent.migrations.runner import Step, migrate_folder
 from agent.system.files import replace_file, sync_folder
@@ -27,6 +27,7 @@ from mesh.model.catalog import MESH_GATEWAY_KIND, Proxy, Service
 from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, CheckDefinition
 from mesh.names import fold
 from mesh.rules.traffic.proxy_keys import respelled, respelled_upstream
+from mesh.state.migrations.causes import cause_in
 from mesh.wire import Codec, encode
 from mesh.workloads.lifecycle.instances import InstanceRecord
 
@@ -46,6 +47,7 @@ def migrate_data_dir(config: AgentConfig, node_id: str) -> None:
         Step(1, partial(_leave_mesh_gateways_unmanaged, folder)),
         Step(1, partial(_match_sidecars_to_parents, folder)),
         Step(1, partial(_rename_reserved_checks, folder)),
+        Step(1, partial(_give_results_causes, folder)),
         Step(1, partial(_respell_config_keys, folder)),
         Step(1, partial(_report_tag_cache_limit, folder, config.dns)),
     )
@@ -209,6 +211,20 @@ def _with_free_id(check: CheckDefinition) -> CheckDefinition:
     return renamed
 
 
+class _ResultCause(msgspec.Struct, frozen=True, kw_only=True):
+    """The part of a check's result that releases up to 0.9.0 did not write."""
+
+    cause: str | None = None
+
+
+def _give_results_causes(folder: Path) -> None:
+    """Give each stored result without a cause the one in its output."""
+    given = dict(_read_all(folder / "checks/state", _ResultCause))
+    for path, result in _read_all(folder / "checks/state", StoredResult):
+        if given[path].cause is None and (cause := cause_in(result.output)):
+            _write(path, replace(result, cause=cause))
+
+
 def _read_all[StoredT](folder: Path, shape: type[StoredT]) -> Iterator[tuple[Path, StoredT]]:
     """Yield the valid files of a folder. The agent reports the others when it restores the registrations."""
     decoder = msgspec.json.Decoder(shape)
@@ -222,6 +238,6 @@ def _read_all[StoredT](folder: Path, shape: type[StoredT]) -> Iterator[tuple[Pat
         yield path, stored
 
 
-def _write(path: Path, stored: StoredService | StoredCheck) -> None:
+def _write(path: Path, stored: StoredService | StoredCheck | StoredResult) -> None:
     replace_file(path, msgspec.json.encode(stored))
     sync_folder(path.parent)

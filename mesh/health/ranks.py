@@ -30,7 +30,6 @@ Only connections with mTLS use a standby or a last resort, because another machi
 
 from typing import Final, Literal
 
-from mesh.health.cause_sentences import cause_of
 from mesh.model.catalog import SIDECAR_KIND
 from mesh.model.check import SERF_HEALTH_ID, Check, CheckCause, ServiceHealth
 from mesh.model.envoy_rules import ENVOY_RULES_KEY
@@ -62,7 +61,7 @@ def rank_of(row: ServiceHealth, *, only_passing: bool = False) -> Rank:
     if any(map(shows_maintenance, critical)) or not (warns or weights.passing):
         return "withdrawn"
     own = [check for check in critical if not shows_silence(check)]
-    causes, has_agent = set(map(cause_of, own)), len(own) == len(critical)
+    causes, has_agent = {check.cause or "" for check in own}, len(own) == len(critical)
     is_unready = bool(own) and (is_from_kubernetes(row.service) or not causes.isdisjoint(POD_CAUSES))
     if warns and (only_passing or not weights.warning):
         return "unready" if is_unready else "failing"
@@ -80,7 +79,7 @@ def rank_of(row: ServiceHealth, *, only_passing: bool = False) -> Rank:
 
 
 def confirms_calls(row: ServiceHealth) -> bool:
-    """Return whether an instance's sidecar decides on calls with a condition. Envoy and those of PREVIOUS do not."""
+    """Return whether an instance's sidecar decides on calls with a condition. Envoy and one without an agent do not."""
     is_typed = any(check.cause is not None for check in row.checks)
     return is_typed and row.service.kind == SIDECAR_KIND and ENVOY_RULES_KEY not in row.service.meta
 
@@ -89,10 +88,7 @@ def _may_serve_alone(row: ServiceHealth, *, has_failed: bool) -> bool:
     """Return whether callers may try an instance whose agent is silent."""
     if confirms_calls(row):
         return all(check.is_repeatable for check in row.checks if not shows_silence(check))
-    # A gateway has no role. An agent of PREVIOUS must be able to stop for its upgrade without an outage.
-    is_gateway = row.service.kind not in ("", SIDECAR_KIND)
-    is_previous = row.service.kind == SIDECAR_KIND and all(check.cause is None for check in row.checks)
-    return not has_failed and (is_gateway or (is_previous and ENVOY_RULES_KEY not in row.service.meta))
+    return not has_failed and row.service.kind not in ("", SIDECAR_KIND)  # a gateway has no role
 
 
 def has_warning(row: ServiceHealth) -> bool:
@@ -114,7 +110,7 @@ def as_last_resort(row: ServiceHealth) -> ServiceHealth:
 
 def shows_maintenance(check: Check) -> bool:
     """Return whether a check stands for the maintenance of a node, an instance or a sidecar's application."""
-    return maintenance_target(check.check_id) is not None or cause_of(check) == "maintenance"
+    return maintenance_target(check.check_id) is not None or check.cause == "maintenance"
 
 
 def shows_silence(check: Check) -> bool:

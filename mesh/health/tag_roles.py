@@ -11,7 +11,6 @@ import re
 from collections.abc import Iterable
 from typing import Final
 
-from mesh.health.cause_sentences import cause_of
 from mesh.health.ranks import rank_of, shows_silence
 from mesh.model.check import ServiceHealth
 
@@ -52,7 +51,7 @@ def is_shared(holders: Iterable[ServiceHealth]) -> bool:
 def has_outdated_tags(row: ServiceHealth) -> bool:
     """Return whether an instance keeps its last tags because it has stopped or deregistered, or its agent is silent."""
     critical = (check for check in row.checks if check.status == "critical")
-    return any(shows_silence(check) or cause_of(check) in ("stopping", "unregistered") for check in critical)
+    return any(shows_silence(check) or check.cause in ("stopping", "unregistered") for check in critical)
 
 
 def has_follower_role(tags: Iterable[str]) -> bool:

@@ -166,7 +166,7 @@ class Check(msgspec.Struct, frozen=True, gc=False):
     create_index: int = 0
     modify_index: int = 0
     gateway: GatewayReport | None = None  # only an agent sets it
-    cause: CheckCause | None = None  # None unless an agent runs the check; read it with `cause_of`
+    cause: CheckCause | None = None  # None unless an agent runs the check
     is_repeatable: bool = False  # a worker can follow it while its agent is down; only an agent sets it
 
 

@@ -40,6 +40,7 @@ class Level(IntEnum):
     WITHDRAWN_LABELS = 136  # a withdrawal outlasts a restore, and the host that had the label
     AUTOMATIC_INTENTIONS_YIELD = 137  # to the primary's restrictions; a secondary's labels have their own
     ONE_SET_OF_DEFAULTS = 138  # the built-in defaults are stored, a restore migrates rows, and checks have causes
+    NO_OLD_FORMS = 139  # no cause is read from a check's output, and a resource has one spec
 
 
 LEVEL: Final = max(Level).value
@@ -47,19 +48,7 @@ LEVEL: Final = max(Level).value
 
 # The changes to the schema since `PREVIOUS`, each with its level. "Struct" is a new command or snapshot section,
 # "Struct.field" a new field, and "Struct.field=value" a new value of a Literal. The next release empties the table.
-ADDITIONS: Final[Mapping[str, Level]] = {
-    "VirtualIp.tags": Level.ONE_SET_OF_DEFAULTS,
-    "AgentTls.admission": Level.ONE_SET_OF_DEFAULTS,
-    "AclSet.cas_index": Level.ONE_SET_OF_DEFAULTS,
-    "Check.cause": Level.ONE_SET_OF_DEFAULTS,
-    "Check.is_repeatable": Level.ONE_SET_OF_DEFAULTS,
-    "RecoveryKey.is_printed": Level.ONE_SET_OF_DEFAULTS,
-    "EntriesReplicate.denies_by_default": Level.ONE_SET_OF_DEFAULTS,
-    "ReplicationState.denies_by_default": Level.ONE_SET_OF_DEFAULTS,
-    "ReplicationRows.overruled": Level.ONE_SET_OF_DEFAULTS,
-    "RestoreEnd.operator": Level.ONE_SET_OF_DEFAULTS,
-    "RestoreEnd.reverts_access": Level.ONE_SET_OF_DEFAULTS,
-}
+ADDITIONS: Final[Mapping[str, Level]] = {}
 
 
 def level_of(command: Command) -> int:

@@ -4,7 +4,6 @@ from collections.abc import Iterable, Sequence
 
 import msgspec
 
-from mesh.health.cause_sentences import cause_of
 from mesh.health.ranks import is_silent
 from mesh.model.catalog import EXTERNAL_SOURCE, SIDECAR_KIND
 from mesh.model.check import Check, CheckCause, CheckStatus, NodeHealth, ServiceHealth, worst_status
@@ -233,4 +232,4 @@ def _failing_check(checks: Iterable[Check]) -> FailingCheck | None:
     worst = worst_status(rows)
     first = min((row for row in rows if row.status == worst), key=lambda row: (fold(row.node), fold(row.check_id)))
     output = first.output.strip().partition("\n")[0][:OUTPUT_LENGTH_MAX]
-    return FailingCheck(first.name or first.check_id, first.node, output, cause_of(first))
+    return FailingCheck(first.name or first.check_id, first.node, output, first.cause or "")

@@ -4,7 +4,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.health.cause_sentences import SENTENCES, cause_of
 from mesh.model import query as q
 from mesh.model.addresses.discovered import proof_in
 from mesh.model.addresses.workload_ports import WORKLOAD_PORTS
@@ -70,8 +69,7 @@ def sidecar_instance(row: ServiceHealth) -> ServiceHealth:
 
 
 def _sidecar_check(check: Check) -> Check:
-    sentence = SENTENCES.get(cause_of(check), "")  # for the agents of PREVIOUS, and for their checks
     return Check(
-        "", check.check_id, check.name, check.status, proof_in(check), sentence, check.service_id,
+        "", check.check_id, check.name, check.status, proof_in(check), "", check.service_id,
         type=check.type, cause=check.cause, is_repeatable=check.is_repeatable,
     )  # fmt: skip

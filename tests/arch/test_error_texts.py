@@ -16,7 +16,6 @@ import pytest
 from agent.common.parsing import error_texts
 from mesh.ca.key_pairs import KEY_MISMATCH
 from mesh.errors import OverBudget
-from mesh.health.cause_sentences import SENTENCES, UNREPORTED
 from mesh.model.addresses.discovered import PROOF_PREFIX
 from mesh.model.security.users import ADDED_MARK
 from mesh.rules.gateways import reports
@@ -30,10 +29,10 @@ FALLBACK = Path(error_texts.__file__)
 READERS = {
     "agent/cli/diagnosis/chat_services.py",  # the log of Apprise
     "mesh/parsing/json_faults.py",  # the messages of Python's JSON parser
-    "agent/migrations/data_dir.py",  # this and the next two read old stored data
+    "agent/migrations/data_dir.py",  # this and the next three read old stored data
     "agent/migrations/root/units.py",
     "mesh/state/migrations/resources.py",
-    "mesh/health/cause_sentences.py",  # this and the next two read the checks of PREVIOUS
+    "mesh/state/migrations/causes.py",
     "agent/upgrade/check_targets.py",
     "agent/upgrade/consul_behaviour.py",
     "mesh/proxy/retries/sidecar_errors.py",  # the responses of Envoy, and of a peer's sidecars
@@ -240,18 +239,6 @@ def test_the_texts_that_other_releases_read_keep_their_wording():
     assert (reports.STARTING, reports.LISTENING, reports.NO_LISTENERS, reports.CHALLENGES, reports.CERTIFICATE) == (
         "The gateway is starting", "Listening on", "No listeners", "Has the ACME challenges", "Has the certificate",
     )  # fmt: skip
-    last_resort = " (it gets calls only while no other instance is healthy)"
-    assert {
-        "maintenance": 'Aliased check "Service Maintenance Mode" failing',
-        "terminating": "The pod is terminating, and gets calls only while no other instance is healthy",
-        "not_ready": "The pod is not ready, or is terminating",
-        "port_closed": " (only the check of its port fails)",
-        "stopping": f"It is stopping or restarting{last_resort}",
-        "starting": f"Its own health check has not passed yet{last_resort}",
-        "unhealthy_container": last_resort,
-        "unregistered": last_resort,
-    } == SENTENCES
-    assert UNREPORTED == " is starting"
     assert MARK == "  # added by mesh compose"
     assert (LEFT_OUT, KEY_MISMATCH) == (" is left out: ", "tls: private key does not match public key")
     assert error_texts.retry_after_s(str(OverBudget(3))) == 3

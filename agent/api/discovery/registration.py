@@ -13,7 +13,6 @@ from agent.common.config.checks import meta_problem
 from agent.common.definitions import is_unspecified, proxy_definition, service_problems
 from agent.common.definitions.fields import locality, ports, reject_tenancy, tagged_addresses
 from mesh.errors import InvalidRequest, Refused, format_problems
-from mesh.health.cause_sentences import with_sentence
 from mesh.model.catalog import Node, Proxy, Service, ServiceKind, Weights
 from mesh.model.check import Check, CheckDefinition, CheckStatus
 from mesh.model.command import Deregister, Register
@@ -213,7 +212,7 @@ def _check(fields: Fields, node_name: str, service: Service | None) -> Check:
         name=name,
         status=cast(CheckStatus, fields.choice("Status", _STATUSES) or "critical"),
         notes=fields.text("Notes"),
-        output=with_sentence(fields.text("Output"), ""),
+        output=fields.text("Output"),
         service_id=service_id,
         service_name=of_service.service if of_service is not None else fields.text("ServiceName"),
         service_tags=of_service.tags if of_service is not None else fields.texts("ServiceTags"),

@@ -60,7 +60,7 @@ class CanariesApi(StateFamily):
     async def _list(self, request: ApiRequest) -> ApiResponse:
         backend, options = self._backend(request), request.read_options()
         result = await backend.read(ListConfigEntries(RESOURCE), options)
-        entries = map(plain_entry, result.value)  # an agent of `PREVIOUS` stores a Canary in another form
+        entries = map(plain_entry, result.value)  # the state of `PREVIOUS` may have a Canary in an old form
         canaries = [(entry, spec, canary_host(entry, spec)) for entry in entries if (spec := canary_of(entry))]
         located = Located(backend)
         await located.read({one for _, _, host in canaries for one in (host[0], qualified_name(*host))})

@@ -10,7 +10,6 @@ from msgspec.structs import replace
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow
 from agent.host.services.local_state import LocalState
-from mesh.health.cause_sentences import LAST_RESORT, cause_of
 from mesh.health.checks import AliasResult, alias_result
 from mesh.health.ranks import EXCUSED_CAUSES, POD_CAUSES, shows_maintenance
 from mesh.model.catalog import NodeServices
@@ -64,9 +63,8 @@ def local_aliases(
         row, critical = rows[key], [rows[other] for other in others if rows[other].status == "critical"]
         is_own = state.is_application_of(definition.service_id, definition.alias_service)
         cause = application_cause(definition.alias_service, critical, state) if is_own else ""
-        output = row.output if cause in EXCUSED_CAUSES else row.output.removesuffix(LAST_RESORT)
         is_repeatable = _is_repeatable(definition, state)
-        yield definition, AliasResult(status=row.status, output=output, cause=cause, is_repeatable=is_repeatable)
+        yield definition, AliasResult(status=row.status, output=row.output, cause=cause, is_repeatable=is_repeatable)
 
 
 def is_local(alias: CheckDefinition, state: LocalState) -> bool:
@@ -94,7 +92,7 @@ def _is_repeatable(alias: CheckDefinition, state: LocalState) -> bool:
 
 def application_cause(service_id: str, critical: list[Check], state: LocalState) -> CheckCause:
     """Return the cause of a sidecar's alias, from the critical checks of its application and its node."""
-    causes = {check.check_id: cause_of(check) for check in critical}
+    causes: dict[str, CheckCause] = {check.check_id: check.cause or "" for check in critical}
     if "maintenance" in causes.values():
         return "maintenance"
     workload_id = service_id.removesuffix(ASIDE_SUFFIX)

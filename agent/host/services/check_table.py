@@ -11,7 +11,6 @@ from agent.host.services.entries import (
     with_result,
 )
 from agent.host.services.local_files import StoredResult
-from mesh.health.cause_sentences import cause_of
 from mesh.model.catalog import Service
 from mesh.model.check import (
     INHERITED_HEALTH_PREFIX,
@@ -115,7 +114,7 @@ class CheckTable:
             if entry is None or not now_s < result.expires_at_s <= now_s + entry.definition.ttl_s:
                 continue
             row = replace(entry.row, status=result.status, output=result.output, cause=result.cause)
-            self.set_row(key, replace(row, cause=cause_of(row), is_repeatable=result.is_repeatable))
+            self.set_row(key, replace(row, is_repeatable=result.is_repeatable))
             self._restored_expiries[key] = result.expires_at_s
 
     def restored_expiry_s(self, key: str) -> float | None:

@@ -13,7 +13,6 @@ from agent.host.services.local_files import StoredService
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.tenants import UNLIMITED, Tenant
 from mesh.errors import InvalidRequest
-from mesh.health.cause_sentences import cause_of
 from mesh.model.catalog import Service
 from mesh.model.check import Check, CheckDefinition
 from mesh.model.host_workloads import KIND_KEY
@@ -92,7 +91,7 @@ def with_result(row: Check, former: Check) -> Check:
     row = replace(row, status=former.status, output=former.output, gateway=former.gateway)
     if row.type != former.type or row.type not in ("ttl", "alias", ""):
         return row
-    return replace(row, cause=cause_of(former), is_repeatable=former.is_repeatable)
+    return replace(row, cause=former.cause or "", is_repeatable=former.is_repeatable)
 
 
 def of_service(row: Check, service: Service) -> Check:

@@ -61,7 +61,7 @@ class StoredResult(msgspec.Struct, frozen=True):
     status: CheckStatus
     output: str
     expires_at_s: float
-    cause: CheckCause | None = None  # None in the files of PREVIOUS
+    cause: CheckCause = ""
     is_repeatable: bool = False
 
 

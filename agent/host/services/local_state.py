@@ -48,7 +48,6 @@ from agent.system.tasks.subscribers import Subscribers
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.tenants import AGENT, Tenants, separate_key
 from mesh.errors import Code, LimitExceeded, NotFound, Refused
-from mesh.health.cause_sentences import with_sentence
 from mesh.health.checks import AliasResult
 from mesh.model.catalog import SIDECAR_KIND, Service
 from mesh.model.check import (
@@ -555,8 +554,7 @@ class LocalState:
         )
         former = entry.row
         is_repeatable = former.is_repeatable if is_repeatable is None else is_repeatable
-        row = replace(former, status=status, output=with_sentence(output, cause), gateway=gateway)
-        row = replace(row, cause=cause, is_repeatable=is_repeatable)
+        row = replace(former, status=status, output=output, gateway=gateway, cause=cause, is_repeatable=is_repeatable)
         if row != former or was_unproven:
             self._checks.set_result(key, row)
             still_passes = status == "passing" == former.status and is_repeatable == former.is_repeatable
@@ -606,7 +604,7 @@ class LocalState:
         if entry is None:
             return
         row = entry.row
-        result = StoredResult(row.check_id, row.status, row.output, expires_at_s, row.cause, row.is_repeatable)
+        result = StoredResult(row.check_id, row.status, row.output, expires_at_s, row.cause or "", row.is_repeatable)
         owner = self._services.get(fold(entry.definition.service_id))
         await self._write(owner, [self._files.result(fold(check_id), result)], durable=False)
 

@@ -31,7 +31,6 @@ from agent.system.tasks.subscribers import Subscribers
 from agent.system.tasks.turn import Turn
 from mesh.errors import MeshError, PermissionDenied, TooNew, UnknownToken
 from mesh.gossip.fields import address_of, host_of
-from mesh.health.cause_sentences import cause_of, for_previous
 from mesh.health.unconfirmed_roles import TAKEN_OVER, has_healthy_rival, has_sole_role
 from mesh.model.catalog import Node, NodeServices, Service
 from mesh.model.check import SERF_HEALTH_ID, Check
@@ -143,7 +142,6 @@ class Synchronizer:
         self._next_round_over = trio.Event()
         self._full_sync_at = 0.0
         self._has_synced = False
-        self._omits_causes = False  # a server of PREVIOUS remains; each full sync tries again
         self._has_unwritten = True  # until the rounds of writes have succeeded
         self.failures = 0  # consecutive failures, for health and metrics
         self.rival_address = ""  # of the live agent that had this node's name at the last full sync
@@ -432,7 +430,6 @@ class Synchronizer:
             elif now is service and row is not None and row.tags != now.tags:
                 self._state.adopt_tags(key, row.tags)
                 self._record_catalog_tags(self._state.service(key))
-        self._omits_causes = False
         keys = dict.fromkeys(("", *known.services, *self._state.keys()))
         self._agreed = {key: self._agreed[key] for key in keys if key in self._agreed}
         self._unread = keys
@@ -475,7 +472,7 @@ class Synchronizer:
                 if len(rows) == BATCH_SERVICES:
                     break
                 await turn.share()
-            if not await self._write(known, tuple(rows)) and not self._omits_causes:
+            if not await self._write(known, tuple(rows)):
                 self._agreed |= rows
         finally:
             self._round_over.set()
@@ -486,13 +483,6 @@ class Synchronizer:
         Raises MeshError if a request to the servers fails.
         """
         keys = [key for key in keys if key not in self._handover.withheld]
-        try:
-            return await self._write_differences(known, keys)
-        except TooNew:
-            self._omits_causes = True
-            return await self._write_differences(known, keys)
-
-    async def _write_differences(self, known: _CatalogCache, keys: Sequence[str]) -> int:
         found = {key: service for key in keys if (service := self._state.service(key)) is not None}
         reserved = {key for key, service in found.items() if not _is_for_catalog(service)}
         services = [service for key, service in found.items() if key not in reserved]
@@ -502,7 +492,7 @@ class Synchronizer:
             self._has_had_role.set()
         commands = plan(
             map(with_authorization, map(self.published, services)),
-            map(for_previous, checks) if self._omits_causes else checks,
+            checks,
             [known.services[key] for key in keys if key in known.services],
             [check for key in keys for check in known.checks.get(key, {}).values()],
             self._node(),
@@ -550,9 +540,6 @@ class Synchronizer:
         try:
             result = await self._apply_as_owner(command, service)
         except (PermissionDenied, TooNew, UnknownToken) as error:
-            checks = command.checks if isinstance(command, Register) else ()
-            if isinstance(error, TooNew) and any(check.cause is not None for check in checks):
-                raise  # `_write` repeats it for the servers of PREVIOUS
             if service is not None and not isinstance(error, TooNew):
                 self._record_denial(service, str(error))  # its checks were not written either
                 return
@@ -617,9 +604,7 @@ class Synchronizer:
         for check in checks if interval_s > 0 else ():
             until = self._deferred_until.pop(check.check_id, None)
             held = known.checks.get(fold(check.service_id), {}).get(fold(check.check_id))
-            if held is None or held.output == check.output or cause_of(held) != check.cause:
-                continue
-            if not same_check(for_previous(check) if self._omits_causes else check, held, ignore_output=True):
+            if held is None or held.output == check.output or not same_check(check, held, ignore_output=True):
                 continue
             if not held.output and check.status != "passing":
                 continue  # do not defer the first output of a failing check

@@ -16,7 +16,6 @@ from agent.system.error_isolation import isolate_request
 from agent.system.tasks.backoff import Backoff
 from agent.system.tasks.ticks import tick_after
 from mesh.errors import MeshError
-from mesh.health.cause_sentences import SENTENCES
 from mesh.kubernetes.cni.messages import Admitted
 from mesh.kubernetes.registration import Instance
 from mesh.model.kubernetes_services import Readiness
@@ -33,9 +32,11 @@ CALLS_MAX: Final = 16
 UNSERVED_S: Final = 5.0  # a restarted agent needs a moment to find its workers, which serve meanwhile
 
 _READY: Final = Readiness(is_ready=True, output="The pod is ready")
-_NOT_READY: Final = Readiness(output=SENTENCES["not_ready"], cause="not_ready")
+_NOT_READY: Final = Readiness(output="The pod is not ready, or is terminating", cause="not_ready")
 _FORMER: Final = Readiness(output="The Service does not select this pod, which has its name only as an identity")
-_TERMINATING: Final = Readiness(output=SENTENCES["terminating"], cause="terminating")
+_TERMINATING: Final = Readiness(
+    output="The pod is terminating, and gets calls only while no other instance is healthy", cause="terminating"
+)
 _LEFT: Final = Readiness(
     output=f"The Service no longer selects this pod. For its callers: {_TERMINATING.output}", cause="terminating"
 )

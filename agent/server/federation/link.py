@@ -12,12 +12,10 @@ from msgspec.structs import replace
 from agent.cluster.gossip.servers import ServerMember
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.follow import follow_reads
-from mesh.agent_levels import PREVIOUS
 from mesh.ca.holders import of_datacenter, revocations_of
 from mesh.diagnosis.causes import as_caused
 from mesh.errors import DatacenterAway, MeshError
 from mesh.federation import import_problem
-from mesh.health.cause_sentences import for_previous
 from mesh.model.addresses.wan_addresses import by_wan_addresses
 from mesh.model.check import ServiceHealth
 from mesh.model.command import Command, CommandResult, Rejected, RemoteClusterSet
@@ -206,8 +204,6 @@ class Link:
         stored, former = self._table.imported(self._origin, service)
         if rows is None:
             return None if stored is None else ImportChange(service, is_removed=True)
-        if self._federation.store.formats <= PREVIOUS.formats:
-            rows = tuple(replace(row, checks=tuple(map(for_previous, row.checks))) for row in rows)
         change = differences(service, former, map(sidecar_instance, by_wan_addresses(rows)))
         return change if change.upserts or change.removals else None
 

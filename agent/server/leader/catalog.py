@@ -13,7 +13,7 @@ from functools import cache
 import trio
 from msgspec.structs import replace
 
-from agent.cluster.gossip.servers import PIN_TAG, agent_level, parse_server
+from agent.cluster.gossip.servers import PIN_TAG, parse_server
 from agent.server.ca.node_names import is_revoked
 from agent.system.tasks.gate import Gate
 from agent.system.tasks.ticks import poll_on_ticks, tick_after
@@ -21,31 +21,27 @@ from agent.system.tasks.turn import Turn
 from mesh.acl.gateway_tokens import gateway_tokens, tokens_of_node
 from mesh.acl.host_addresses import contests_address, has_discovered_port
 from mesh.acl.host_tokens import host_tokens, is_pod, tokens_of_host
-from mesh.agent_levels import PREVIOUS
 from mesh.errors import MeshError, NotLeader, OutcomeUnknown
 from mesh.gossip.config import LAN
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated
 from mesh.gossip.members import Member
-from mesh.health.cause_sentences import for_previous
 from mesh.health.unconfirmed_roles import TAKEN_OVER, has_sole_role, unconfirmed_role_check
 from mesh.model.addresses.discovered import proof_for, proof_in
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERF_HEALTH_ID, SERF_HEALTH_NAME, Check, CheckStatus
-from mesh.model.command import AclDelete, Command, Deregister, Register, Transaction
+from mesh.model.command import AclDelete, Command, Deregister, Register
 from mesh.model.kubernetes_services import is_from_kubernetes
 from mesh.model.query import GetNodeServices, ListNodeChecks, ListNodes, ListServiceHealth
 from mesh.model.security.acl import AclToken
-from mesh.model.transaction import CheckOperation
 from mesh.names import fold
 from mesh.state import queries
-from mesh.state.anti_entropy import CHECKS_TOGETHER_MAX, same_service
+from mesh.state.anti_entropy import same_service
 from mesh.state.store import Store
 
 _LOG = logging.getLogger("mesh.leader")
 
 RECONCILE_INTERVAL_S = 60.0  # as in Consul
 RETRY_INTERVAL_S = 1.0
-REMOVAL_ATTEMPTS_MAX = 3  # for the causes of one host's checks, until the next full pass
 PROOF_PINGS_MAX = 3  # of a host between two full passes
 PROOF_INTERVAL_S = 2.0  # until routes apply to the first discovered address of a host
 # A catalog node that is missing from gossip was either reaped while there was no leader, or is not yet known to a
@@ -318,25 +314,12 @@ class CatalogReconciler:
         match member.status:
             case "alive":
                 await self._register(member, names_by_id)
-                if agent_level(member.tags) == PREVIOUS.level:
-                    await self._remove_causes(member.name)
             case "failed":
                 await self._mark_failed(member)
             case "left":
                 await self.deregister(member.name, "it left")
             case "leaving":
                 return  # still serving; a "left" event will follow
-
-    async def _remove_causes(self, node: str) -> None:
-        """Remove the causes from the checks of a host that was rolled back to PREVIOUS, whose agent cannot see them.
-
-        Callers would take them to mean that its sidecars confirm calls. The agent's own writes win any race.
-        """
-        for _ in range(REMOVAL_ATTEMPTS_MAX):
-            checks = queries.run(self._store, ListNodeChecks(node)).value
-            operations = [CheckOperation("cas", for_previous(check)) for check in checks if check.cause is not None]
-            for start in range(0, len(operations), CHECKS_TOGETHER_MAX):
-                await self._commit(Transaction(tuple(operations[start : start + CHECKS_TOGETHER_MAX])))
 
     async def _register(self, member: Member, names_by_id: _NamesById) -> None:
         existing = queries.run(self._store, GetNodeServices(member.name)).value
@@ -373,8 +356,8 @@ class CatalogReconciler:
             _LOG.info("member %s joined, registering it in the catalog", member.name)
 
     async def _doubt_roles(self, member: Member) -> None:
-        """Keep the primaries of a member that had failed out of service. An agent of PREVIOUS would not end that."""
-        if agent_level(member.tags) == PREVIOUS.level or not self._has_check(serf_health(member.name, "critical")):
+        """Keep the primaries of a member that had failed out of service."""
+        if not self._has_check(serf_health(member.name, "critical")):
             return
         if (found := queries.run(self._store, GetNodeServices(member.name)).value) is None:
             return

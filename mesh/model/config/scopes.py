@@ -62,7 +62,7 @@ class _Resource(msgspec.Struct, frozen=True, forbid_unknown_fields=True):
     spec: dict[str, object] = {}
     source: str = ""
     notes: tuple[str, ...] = ()
-    full_spec: object = None  # repeats `spec`, for servers of PREVIOUS
+    full_spec: object = None  # an agent of PREVIOUS repeats `spec` here
     dry_run: bool = False
     by_namespace: bool = False
     annotations: dict[str, str] = {}

@@ -20,7 +20,7 @@ def resource_names(host: str) -> list[str]:
 def spec_of(resource: ConfigEntry) -> object:
     """Return a resource's spec as the state machine reads it.
 
-    Old logs and agents of PREVIOUS have a gateway's route only in `full_spec` (`mesh.state.migrations.resources`).
+    Old logs have a gateway's route only in `full_spec` (`mesh.state.migrations.resources`).
     """
     return resource.body.get("full_spec") or resource.body.get("spec")
 

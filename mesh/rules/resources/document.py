@@ -12,12 +12,12 @@ import msgspec
 from mesh.model.config.config_entry import RESOURCE, ConfigEntry
 from mesh.rules.traffic.fields import Table
 from mesh.rules.traffic.sources import Source
-from mesh.state.migrations.resources import for_previous_servers, plain_entry
+from mesh.state.migrations.resources import plain_entry
 
 MESH_CONFIG = "MeshConfig"  # mesh-wide settings, whose manifest has no kind
 UNREADABLE = "this agent is too old to read it"  # the note of a resource whose spec is unknown
 
-_BY_NAMESPACE = "by_namespace"  # stored in each policy unless it `ignores_namespaces`; agents of PREVIOUS need it too
+_BY_NAMESPACE = "by_namespace"  # stored in each policy unless it `ignores_namespaces`
 _POLICY = "AuthorizationPolicy"
 _CACHED = "document"  # in the `__dict__` of an entry
 
@@ -90,7 +90,7 @@ def entry_of(document: Document) -> ConfigEntry:
         del body["ignored"]
     if not body.pop("ignores_namespaces") and document.kind == _POLICY:
         body[_BY_NAMESPACE] = True
-    return for_previous_servers(ConfigEntry(RESOURCE, document.key, body))
+    return ConfigEntry(RESOURCE, document.key, body)
 
 
 def document_of(entry: ConfigEntry) -> Document:
@@ -102,7 +102,7 @@ def document_of(entry: ConfigEntry) -> Document:
 
 
 def _read_document(entry: ConfigEntry) -> Document:
-    body = plain_entry(entry).body  # agents and servers of PREVIOUS have other forms
+    body = plain_entry(entry).body  # the agents and the state of PREVIOUS have other forms
     if body.get("kind") == _POLICY:
         body = {**body, "ignores_namespaces": _BY_NAMESPACE not in body}
     try:

@@ -1,9 +1,10 @@
 """The stored forms of resources.
 
 Up to 0.9.0, a resource that an older agent would misread had a harmless stand-in as its `spec`, and the real one under
-another key. Agents of `PREVIOUS` still write that form, and their servers and primaries still serve it. Readers
-therefore call `plain_entry`, and the release after this one must run the step again. Rewriting an entry as it arrives
-would make such an agent find a difference, and write it again, each time that it compares.
+another key. Such rows remain until `Level.NO_OLD_FORMS`, and in a secondary until its primary has that level. Agents of
+`PREVIOUS` also write `with_full_spec`, so the release after this one must run the step again. Readers therefore call
+`plain_entry`. Rewriting an entry as it arrives would make such an agent find a difference, and write it again, each
+time that it compares.
 """
 
 from collections.abc import Iterable, Iterator
@@ -34,11 +35,8 @@ def plain_entry(entry: ConfigEntry) -> ConfigEntry:
     return plain or entry
 
 
-def for_previous_servers(entry: ConfigEntry) -> ConfigEntry:
-    """Repeat the spec of a route for a gateway or an external host as `full_spec`.
-
-    Servers of `PREVIOUS`, also in a secondary datacenter, send only such a route to the proxies that need it.
-    """
+def with_full_spec(entry: ConfigEntry) -> ConfigEntry:
+    """Repeat the spec of a route for a gateway or an external host as `full_spec`, where 0.9.0 looked for it."""
     spec = entry.body.get("spec")
     if entry.name.startswith("VirtualService/"):
         gateways = spec.get("gateways") if isinstance(spec, dict) else None

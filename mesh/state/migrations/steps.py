@@ -3,10 +3,11 @@
 from collections.abc import Callable
 from typing import Final
 
-from mesh.model.config.config_entry import RESOURCE
+from mesh.model.config.config_entry import RESOURCE, ConfigEntry
 from mesh.model.formats import Level
+from mesh.state.migrations.causes import migrate_causes
 from mesh.state.migrations.defaults import migrate_defaults, migrate_key_case
-from mesh.state.migrations.resources import for_previous_servers, plain_entry
+from mesh.state.migrations.resources import plain_entry, with_full_spec
 from mesh.state.migrations.tables import Tables
 from mesh.state.watch import WatchKey
 
@@ -20,12 +21,22 @@ def _yield_to_primary(store: Tables, index: int, changed: set[WatchKey]) -> None
     store.replicas.merge(keys, store.config, store.intentions, index, changed, yields=True)
 
 
-def migrate_resources(store: Tables, index: int, changed: set[WatchKey]) -> None:
-    """Remove the stand-ins from the local resources. A secondary's replicas follow the primary."""
+def _remove_stand_ins(store: Tables, index: int, changed: set[WatchKey]) -> None:
+    _rewrite_resources(store, lambda row: with_full_spec(plain_entry(row)), index, changed)
+
+
+def _remove_second_specs(store: Tables, index: int, changed: set[WatchKey]) -> None:
+    _rewrite_resources(store, plain_entry, index, changed)
+
+
+def _rewrite_resources(
+    store: Tables, convert: Callable[[ConfigEntry], ConfigEntry], index: int, changed: set[WatchKey]
+) -> None:
+    """Convert the local resources. A secondary's replicas follow the primary."""
     local = [row for row in store.config.of_kind(RESOURCE) if not row.is_replicated]
     store.config.expect_changes(len(local))
     for row in local:
-        if (migrated := for_previous_servers(plain_entry(row))).body != row.body:
+        if (migrated := convert(row)).body != row.body:
             store.config.rewrite(migrated, index, changed)
 
 
@@ -39,8 +50,10 @@ _STEPS: Final[tuple[tuple[int, Callable[[Tables, int, set[WatchKey]], None]], ..
     (Level.AUTOMATIC_INTENTIONS_YIELD, _yield_to_primary),
     (Level.ONE_SET_OF_DEFAULTS, migrate_key_case),  # first, because the next step looks for a protocol
     (Level.ONE_SET_OF_DEFAULTS, migrate_defaults),
-    (Level.ONE_SET_OF_DEFAULTS, migrate_resources),
+    (Level.ONE_SET_OF_DEFAULTS, _remove_stand_ins),
     (Level.ONE_SET_OF_DEFAULTS, _address_tags),
+    (Level.NO_OLD_FORMS, migrate_causes),
+    (Level.NO_OLD_FORMS, _remove_second_specs),
 )
 
 

@@ -2,17 +2,17 @@
 
 from typing import Final
 
-from mesh.health.cause_sentences import SENTENCES
 from mesh.model.check import CheckCause
 from mesh.model.host_workloads import WorkloadSpec, health_check_id, probe_check_id
 from mesh.workloads.crash_loop import CRASHES_MIN, CrashLoop
 from mesh.workloads.lifecycle.outputs import CheckResult
 from mesh.workloads.lifecycle.registrations import Link
 
+STOPPING_OUTPUT: Final = "It is stopping or restarting (it gets calls only while no other instance is healthy)"
 _UNREGISTERED: Final = "It has not registered itself; if it no longer does, remove the service and add it again"
 _OUTPUTS: Final = {
     "passing": "",
-    "starting": SENTENCES["starting"],
+    "starting": "Its own health check has not passed yet (it gets calls only while no other instance is healthy)",
     "unhealthy": "Its HEALTHCHECK fails",
     "critical": "It is not running, or its own health check does not pass",
 }

@@ -12,7 +12,6 @@ from typing import Final
 
 import msgspec
 
-from mesh.health.cause_sentences import SENTENCES
 from mesh.health.ranks import EXCUSED_CAUSES
 from mesh.health.tag_roles import is_elected_role
 from mesh.model.addresses.port_lists import format_handshakes
@@ -22,6 +21,7 @@ from mesh.model.remote.remotes import SIDECAR_SUFFIX
 from mesh.proxy.retries.hold_report import HoldReport
 from mesh.proxy.sidecar_config import HoldConfig, SidecarConfig
 from mesh.proxyconfig.unavailable import delayed_ports, stopping_services
+from mesh.workloads.lifecycle.health import STOPPING_OUTPUT
 from mesh.workloads.lifecycle.inputs import HostView
 from mesh.workloads.lifecycle.instances import Hold, HostInstances, Instance
 from mesh.workloads.lifecycle.outputs import Effect, FailCheck, HurryCheck, Log, MirrorChecks, SetHandshakes, SetHold
@@ -184,7 +184,7 @@ class Holds:
         hold.logged.update(handshakes.items())
         self._emit(SetHold(sidecar_port=port, config=shown[0]))
         self._emit(SetHandshakes(workload_id=workload_id, value=shown[1]))
-        self._emit(FailCheck(check_id=health_check_id(workload_id), output=SENTENCES["stopping"], cause="stopping"))
+        self._emit(FailCheck(check_id=health_check_id(workload_id), output=STOPPING_OUTPUT, cause="stopping"))
         self._emit(MirrorChecks(workload_id=workload_id))
 
     def held_ports(

@@ -10,7 +10,6 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from mesh.health.cause_sentences import SENTENCES, UNREPORTED
 from mesh.model.addresses.discovered import DISCOVERED_KEY
 from mesh.model.catalog import Service
 from mesh.model.check import SERVICE_MAINTENANCE_PREFIX
@@ -26,7 +25,7 @@ from mesh.model.host_workloads import (
 )
 from mesh.workloads.lifecycle.announcement import announced_spec
 from mesh.workloads.lifecycle.applications import Applications
-from mesh.workloads.lifecycle.health import crash_of, health_result, is_stopped, port_results
+from mesh.workloads.lifecycle.health import STOPPING_OUTPUT, crash_of, health_result, is_stopped, port_results
 from mesh.workloads.lifecycle.holds import Holds
 from mesh.workloads.lifecycle.inputs import Enrollment, HostView, Registered
 from mesh.workloads.lifecycle.instances import HostInstances, Instance
@@ -237,7 +236,7 @@ class Planner:
             workload.reported = ()
             for check_id in (health_check_id(workload.id), probe_check_id(workload.id)):
                 self._emit(
-                    FailCheck(check_id=check_id, output=f"The {attempt.spec.kind}{UNREPORTED}", cause="unreported")
+                    FailCheck(check_id=check_id, output=f"The {attempt.spec.kind} is starting", cause="unreported")
                 )
         self._holds.publish(workload.id, now)
         if attempt.is_first and instance.record.maintenance:
@@ -286,7 +285,7 @@ class Planner:
             check_id=drain_check_id(workload.id),
             service_id=registered.entry.service_id,
             name="Draining",
-            output=SENTENCES["stopping"],
+            output=STOPPING_OUTPUT,
             cause="stopping",
         )
         listed: AddMark | None = replace(

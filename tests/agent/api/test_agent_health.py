@@ -2,7 +2,6 @@
 
 import pytest
 
-from mesh.health.cause_sentences import SENTENCES
 from tests.agent.api.own_agent import WEB, Agent
 
 
@@ -109,7 +108,7 @@ async def test_only_a_pods_own_program_can_give_its_check_a_cause(agent: Agent) 
     await agent.put(
         "/v1/agent/service/register", {"Name": "pod", "Meta": {"external-source": "kubernetes"}, "Check": check}
     )
-    await agent.put("/v1/agent/check/update/kubernetes:pod", {"Status": "critical", "Output": SENTENCES["terminating"]})
+    await agent.put("/v1/agent/check/update/kubernetes:pod", {"Status": "critical", "Output": "The pod is terminating"})
     assert agent.state.check("kubernetes:pod").cause == ""
     assert (await agent.put("/v1/internal/pod-readiness/pod", {"Cause": "terminating"})).status_code == 200
     assert agent.state.check("kubernetes:pod").cause == "terminating"

@@ -141,6 +141,19 @@ def test_stored_inputs_are_deleted_if_a_release_without_them_has_received_rules(
     assert ((tmp_path / FILE).exists(), int((tmp_path / "rule-index").read_bytes())) == (keeps_inputs, 7)
 
 
+@pytest.mark.parametrize(("stored", "cause"), [({}, "not_ready"), ({"cause": ""}, ""), ({"output": "busy"}, "")])
+async def test_a_stored_result_without_a_cause_gets_the_one_in_its_output(tmp_path, stored, cause):
+    state = await restored(tmp_path)
+    await state.add_check(check_definition({"Name": "pod", "TTL": "1h"}))
+    result = {"check_id": "pod", "status": "critical", "output": "The pod is not ready, or is terminating"}
+    path = LocalFiles(tmp_path).result("pod", None).path
+    path.parent.mkdir(exist_ok=True)
+    path.write_text(json.dumps(result | stored | {"expires_at_s": Runtime().unix_time_s() + 600}))
+    migrate(tmp_path)
+    check = (await restored(tmp_path)).check("pod")
+    assert (check.output, check.cause) == ((result | stored)["output"], cause)
+
+
 def test_damaged_files_are_left_to_the_components_that_report_them(tmp_path):
     for name in (FILE, "rule-index", "services/a.json", "checks/a.json"):
         (tmp_path / name).parent.mkdir(exist_ok=True)

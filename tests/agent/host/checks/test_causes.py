@@ -10,21 +10,15 @@ from agent.common.definitions import check_definition, service_definition
 from agent.host.checks.aliases import local_aliases
 from agent.host.checks.runner import CheckRunner
 from agent.host.services.local_state import LocalState
-from agent.host.services.synchronizer import FULL_SYNC_INTERVAL_S, Synchronizer
 from agent.host.workloads.definition import workload_definition
 from agent.system.runtime import Runtime
-from mesh.agent_levels import PREVIOUS
-from mesh.errors import TooNew
-from mesh.health.cause_sentences import SENTENCES, cause_of, for_previous, with_sentence
 from mesh.health.ranks import rank_of
 from mesh.model.catalog import Node, Service
 from mesh.model.check import Check, CheckCause, ServiceHealth, maintenance_check
 from mesh.model.command import Register
-from mesh.model.formats import LEVEL, level_of
 from mesh.model.host_workloads import WorkloadSpec
-from mesh.model.query import ListNodeChecks, ReadOptions
 from mesh.subscriptions.topics import sidecar_instance
-from mesh.workloads.lifecycle.health import health_result
+from mesh.workloads.lifecycle.health import STOPPING_OUTPUT, health_result
 from mesh.workloads.lifecycle.registrations import Link
 from tests.support.state.state_backend import MemoryBackend
 
@@ -82,21 +76,20 @@ def test_a_healthcheck_that_may_state_a_role_is_not_repeatable(kind, calls_unhea
     assert health_result("api", spec, Link(), calls_unhealthy=calls_unhealthy).is_repeatable == is_repeatable
 
 
-@pytest.mark.parametrize("output", ["", "text", "x" * 10_000, *SENTENCES.values()], ids=lambda text: text[:20])
+@pytest.mark.parametrize("output", ["", "text", "x" * 10_000, STOPPING_OUTPUT], ids=lambda text: text[:20])
 @pytest.mark.parametrize("cause", get_args(CheckCause))
-async def test_only_the_cause_decides_the_rank_for_both_releases(cause, output):
+async def test_only_the_cause_decides_the_rank(cause, output):
     expected = rank(Check("n1", "own", "own", cause=cause))
     for discards_output in (False, True):
         state = await registered(TTL)
         state.discards_output = discards_output
         state.update_check("service:api", status="critical", output=output, cause=cause)
         alias = mirror(state)
-        assert (alias.cause, rank(alias), rank(for_previous(alias))) == (cause, expected, expected)
+        assert (alias.cause, rank(alias)) == (cause, expected)
 
 
-@pytest.mark.parametrize("sentence", SENTENCES.values())
-def test_a_check_without_an_agent_gets_no_cause_from_its_output(sentence):
-    assert cause_of(Check("n1", "own", "own", output=with_sentence(sentence, ""))) == ""
+def test_a_check_without_an_agent_gets_no_cause_from_its_output():
+    assert rank(Check("n1", "own", "own", output=STOPPING_OUTPUT)) == "failing"
 
 
 @pytest.mark.parametrize(
@@ -121,7 +114,7 @@ async def test_an_alias_of_a_dependency_does_not_take_over_its_cause():
     await state.add_service(service_definition({"Name": "web", "Check": {"AliasService": "api"}}))
     state.update_check("service:api", status="critical", output="", cause="stopping")
     alias = mirror(state, "service:web")
-    assert (rank(alias), rank(for_previous(alias))) == ("failing", "failing")
+    assert rank(alias) == "failing"
 
 
 @pytest.mark.parametrize(("destination", "cause"), [("api", "maintenance"), ("web", "")])
@@ -135,11 +128,11 @@ async def test_a_remote_alias_carries_only_the_maintenance_of_its_own_service(
     body = {"Name": "proxy", "Kind": "connect-proxy", "Port": 21000, "Proxy": proxy, "Check": check}
     await state.add_service(service_definition(body))
     for remote, expected in (("stopping", ""), ("maintenance", cause)):
-        failing = Check("n2", "own", "own", output=SENTENCES[remote], service_id="api", cause=remote)
+        failing = Check("n2", "own", "own", service_id="api", cause=remote)
         await backend.apply(Register(other, Service("api", "api"), (failing,)))
         await trio.sleep(1)
         alias = state.check("far")
-        assert (alias.status, alias.cause, cause_of(for_previous(alias))) == ("critical", expected, expected)
+        assert (alias.status, alias.cause) == ("critical", expected)
 
 
 async def test_a_stored_result_keeps_its_cause_through_a_restart_and_a_new_registration(tmp_path):
@@ -152,36 +145,10 @@ async def test_a_stored_result_keeps_its_cause_through_a_restart_and_a_new_regis
     assert restarted.check("service:api") == state.check("service:api")
 
 
-async def test_an_upgraded_agent_takes_over_the_causes_of_its_predecessor():
+@pytest.mark.parametrize(("listed", "cause"), [("stopping", "stopping"), (None, "")])
+async def test_a_restarted_agent_takes_over_the_causes_in_the_catalog(listed, cause):
     state = LocalState("n1", Runtime(seed=1))
     body = {"Name": "api", "Port": 80, "Connect": {"SidecarService": {"Check": {"AliasService": "api"}}}}
     await state.add_service(service_definition(body), source="config")
-    state.adopt_results([replace(for_previous(state.check(ALIAS)), output=SENTENCES["stopping"])])
-    assert state.check(ALIAS).cause == "stopping"
-
-
-async def test_checks_are_synced_without_causes_until_the_last_server_is_upgraded(nursery, autojump_clock, caplog):
-    class Upgrading(MemoryBackend):
-        level = PREVIOUS.formats
-
-        async def apply(self, command):
-            if level_of(command) > self.level:
-                raise TooNew("a server is older")
-            return await super().apply(command)
-
-    async def listed():
-        await trio.sleep(1)
-        checks = (await backend.read(ListNodeChecks("n1"), ReadOptions())).value
-        return next((check.cause, cause_of(check)) for check in checks if check.check_id == "service:api")
-
-    state, backend = await registered(TTL), Upgrading()
-    await nursery.start(Synchronizer(state, backend, Runtime(seed=1), node=lambda: NODE).run)
-    for cause in ("terminating", "not_ready"):
-        state.update_check("service:api", status="critical", output="", cause=cause)
-        assert await listed() == (None, cause)
-    written = len(backend.commands)
-    await trio.sleep(10 * FULL_SYNC_INTERVAL_S)
-    assert (len(backend.commands), caplog.text) == (written, "")
-    backend.level = LEVEL
-    await trio.sleep(2 * FULL_SYNC_INTERVAL_S)
-    assert await listed() == ("not_ready", "not_ready")
+    state.adopt_results([replace(state.check(ALIAS), output="listed", cause=listed)])
+    assert (state.check(ALIAS).output, state.check(ALIAS).cause) == ("listed", cause)

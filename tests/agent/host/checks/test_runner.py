@@ -15,10 +15,10 @@ from agent.host.services.local_state import LocalState
 from agent.system.checks.runs import STARTS_MAX
 from agent.system.runtime import Runtime
 from mesh.errors import NotFound, Refused, Unreachable
-from mesh.health.cause_sentences import SENTENCES, cause_of, for_previous
 from mesh.model.catalog import Node, Service
 from mesh.model.check import SERVICE_MAINTENANCE_NAME, SERVICE_MAINTENANCE_PREFIX, Check, CheckDefinition, CheckStatus
 from mesh.model.command import Register
+from mesh.workloads.lifecycle.health import STOPPING_OUTPUT
 from tests.support.agents.processes import wait_until
 from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.loopback import free_ports
@@ -408,7 +408,7 @@ async def test_an_alias_reports_maintenance_before_another_failure(host: Host, a
     )
     await trio.sleep(1)
     assert host.state.check("service:proxy").cause == "maintenance"
-    assert host.output("service:proxy") == SENTENCES["maintenance"] + ": "
+    assert host.output("service:proxy") == 'Aliased check "Service Maintenance Mode" failing: '
 
 
 @pytest.mark.parametrize(("name", "connects"), [("api responds", False), ("my own check", True)])
@@ -427,7 +427,7 @@ async def test_only_a_check_that_the_user_wrote_connects_to_a_listener(host: Hos
 async def test_the_response_of_an_application_cannot_make_it_a_last_resort(
     host: Host, nursery: trio.Nursery, autojump_clock: trio.testing.MockClock
 ) -> None:
-    stopping = SENTENCES["stopping"]
+    stopping = STOPPING_OUTPUT
 
     async def respond(stream: trio.SocketStream) -> None:
         await stream.receive_some()
@@ -439,4 +439,4 @@ async def test_the_response_of_an_application_cannot_make_it_a_last_resort(
     await host.state.add_check(check_definition({"Name": "c", "HTTP": url, "Interval": "60s"}))
     await trio.sleep(FIRST_RUN_S_MAX + 0.1)
     assert stopping in host.state.check("c").output
-    assert host.state.check("c").cause == cause_of(for_previous(host.state.check("c"))) == ""
+    assert host.state.check("c").cause == ""

@@ -10,7 +10,7 @@ from agent.host.services.local_state import LocalState
 from agent.host.services.synchronizer import RETRY_S_MAX, Synchronizer
 from agent.server.leader.catalog import CatalogReconciler
 from agent.system.runtime import Runtime
-from mesh.agent_levels import AGENT_LEVEL, PREVIOUS
+from mesh.agent_levels import AGENT_LEVEL
 from mesh.errors import InvalidRequest, Unreachable
 from mesh.gossip.members import Member
 from mesh.health.ranks import rank_of
@@ -33,13 +33,13 @@ class Cluster:
     def __init__(self, data_dir):
         self.data_dir, self.backend, self.runtime = data_dir, MemoryBackend(), Runtime(seed=3)
 
-    async def gossip(self, status, level=AGENT_LEVEL):
+    async def gossip(self, status):
         """Let the leader see the host in this state, also while the host reaches no server."""
 
         async def nobody(members):
             return []
 
-        tags = {"role": "node", "dc": "dc1", "id": NODE.node_id, "level": str(level)}
+        tags = {"role": "node", "dc": "dc1", "id": NODE.node_id, "level": str(AGENT_LEVEL)}
         member = Member(NODE.node, NODE.address, 8301, tags, status, 1, 5, 2, 2, 5, 4)
         leader = CatalogReconciler(
             store=self.backend.fsm.store,
@@ -191,12 +191,11 @@ async def test_an_instance_that_shared_its_tag_before_its_agent_failed_returns(c
         assert cluster.healthy() == [True, True, True]
 
 
-@pytest.mark.parametrize(("tag", "level"), [("v2", AGENT_LEVEL), ("primary", PREVIOUS.level)])
-async def test_other_instances_return_with_their_agent(cluster, autojump_clock, tag, level):
+async def test_other_instances_return_with_their_agent(cluster, autojump_clock):
     async with cluster.agent() as state:
-        await cluster.register(state, PRIMARY | {"Tags": [tag]})
-    await cluster.gossip("failed", level)
-    await cluster.gossip("alive", level)
+        await cluster.register(state, PRIMARY | {"Tags": ["v2"]})
+    await cluster.gossip("failed")
+    await cluster.gossip("alive")
     assert cluster.healthy() == [True, True]
 
 

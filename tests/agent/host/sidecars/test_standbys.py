@@ -22,7 +22,7 @@ SILENT = Check("", SERF_HEALTH_ID, "Serf Health Status", "critical")
 PASSING = Check("", "alias", "alias", "passing", cause="", is_repeatable=True)
 FAILING, BY_TTL = replace(PASSING, status="critical"), replace(PASSING, is_repeatable=False)
 IN_MAINTENANCE = replace(FAILING, cause="maintenance")
-OF_PREVIOUS = Check("", "alias", "alias", "passing")
+WITHOUT_AGENT = Check("", "alias", "alias", "passing")
 ALL = Instances("api")
 
 
@@ -58,8 +58,8 @@ def only_endpoint(one, **options):
         (row(SILENT, IN_MAINTENANCE), "withdrawn", CHECKS_PASS),
         (row(SILENT, PASSING, meta={ENVOY_RULES_KEY: "digest"}), "failing", ""),
         (row(SILENT, PASSING, config={"protocol": "tcp"}), "failing", ""),
-        (row(SILENT, OF_PREVIOUS), "last_resort", ""),
-        (row(SILENT, replace(OF_PREVIOUS, status="critical")), "failing", ""),
+        (row(SILENT, WITHOUT_AGENT), "failing", ""),
+        (row(SILENT, replace(WITHOUT_AGENT, status="critical")), "failing", ""),
     ],
 )
 def test_a_silent_instance_gets_calls_only_if_its_sidecar_follows_its_checks(instance, rank, condition):
@@ -116,7 +116,7 @@ def test_without_a_server_only_a_sidecar_that_decides_gets_calls_after_a_failure
         row(FAILING),
         row(replace(FAILING, is_repeatable=False), node="n2"),
         row(FAILING, node="envoy", meta={ENVOY_RULES_KEY: "digest"}),
-        row(replace(OF_PREVIOUS, status="critical"), node="previous"),
+        row(replace(WITHOUT_AGENT, status="critical"), node="external"),
         row(IN_MAINTENANCE, node="n3"),
         row(FAILING, node="own"),
     ]

@@ -27,7 +27,7 @@ from agent.server.leader.catalog import (
 )
 from agent.server.leader.voters import PROMOTION_INTERVAL_S
 from agent.system.runtime import Runtime
-from mesh.agent_levels import AGENT_LEVEL, PREVIOUS
+from mesh.agent_levels import PREVIOUS
 from mesh.ca.agents import LEAF_LIFE_S
 from mesh.errors import MeshError, NotLeader
 from mesh.gossip.config import TEST
@@ -732,14 +732,9 @@ async def test_a_server_that_finds_no_peer_bootstraps_after_a_delay_and_logs_it(
         assert "s: bootstrapping a new cluster" in caplog.text
 
 
-@pytest.mark.parametrize(("level", "cause"), [(PREVIOUS.level, None), (AGENT_LEVEL, "")])
-async def test_the_checks_of_a_host_that_was_rolled_back_lose_their_causes_but_not_its_own_writes(level, cause):
-    catalog, node = Catalog(member("c1", level=str(level))), Node("c1", "10.0.0.1", node_id="id-c1")
+async def test_the_checks_of_a_host_with_the_previous_release_keep_their_causes():
+    catalog, node = Catalog(member("c1", level=str(PREVIOUS.level))), Node("c1", "10.0.0.1", node_id="id-c1")
     await catalog.reconciler.reconcile_all()
-    first, second = (Check("c1", name, name, "passing", cause="", is_repeatable=True) for name in "ab")
-    await catalog.commit(Register(node, None, (first, second), skip_node_update=True))
-    catalog.overtaking = Register(node, None, (Check("c1", "b", "b", "critical"),), skip_node_update=True)
+    await catalog.commit(Register(node, None, (Check("c1", "a", "a", cause="stopping"),), skip_node_update=True))
     await catalog.reconciler.reconcile_all()
-    await catalog.commit(KvSet("k"))
-    checks = queries.run(catalog.store, ListNodeChecks("c1")).value[:2]
-    assert [(check.status, check.cause) for check in checks] == [("passing", cause), ("critical", None)]
+    assert queries.run(catalog.store, ListNodeChecks("c1")).value[0].cause == "stopping"

@@ -1,4 +1,4 @@
-"""Resources are stored with their real spec, and this release and the previous one read each other's entries alike."""
+"""Resources are stored with their real spec, and the forms of earlier releases keep their meaning."""
 
 import json
 
@@ -10,7 +10,7 @@ from mesh.agent_levels import PREVIOUS
 from mesh.model.command import EntriesApply, FormatsBegin
 from mesh.model.config.config_entry import RESOURCE, ConfigEntry
 from mesh.model.config.scopes import MESH_WIDE, scopes_of
-from mesh.model.formats import LEVEL
+from mesh.model.formats import LEVEL, Level
 from mesh.model.remote.replication import Replica, ReplicationState
 from mesh.rules.gateways.resource_access import require_resources
 from mesh.rules.resources.document import document_of
@@ -66,31 +66,37 @@ TEXT = "\n---\n".join(map(json.dumps, MANIFESTS))
 ENTRIES = {accepted.entry.name: accepted.entry for accepted in read_resources({"": TEXT.encode()}).accepted}
 # The stand-ins of these were also sent to proxies that do not need them.
 NARROWER_SCOPES = {"Canary/default/api": {"service:api"}, "VirtualService/default/delegating": {"service:api"}}
-WIDER_SCOPES = {  # at servers of the previous release
-    "AuthorizationPolicy/default/dry-run": {MESH_WIDE},
-    "AuthorizationPolicy/default/custom-dry-run": {MESH_WIDE},
-    "Telemetry/default/targeted": {"label:namespace=default", "any-label"},
-}
+LAST_WITH_STAND_INS = "89038bac"
+WRITE_STAND_INS = """
+import sys, msgspec
+from agent.common.definitions.resources import read_resources
+from mesh.model.scopes import scopes_of
+
+own = [accepted.entry for accepted in read_resources({"": sys.stdin.buffer.read()}).accepted]
+sys.stdout.buffer.write(msgspec.json.encode({entry.name: (entry, scopes_of(entry)) for entry in own}))
+"""
 IN_PREVIOUS = """
 import sys, msgspec
 from agent.common.definitions.resources import read_resources
-from mesh.model.config_entry import ConfigEntry
-from mesh.model.scopes import scopes_of
-from mesh.resources.document import document_of
-from mesh.resources.istio.telemetry import log_rules
+from mesh.model.config.config_entry import ConfigEntry
+from mesh.model.config.scopes import scopes_of
+from mesh.rules.resources.document import document_of
+from mesh.state.migrations.resources import plain_entry
 
 def meaning(entry):
-    found = document_of(entry)
-    spec = {**found.spec, "accessLogging": repr(log_rules(found.table))}
-    return spec, found.dry_run, found.predates_namespaces, found.annotations, found.notes
+    return document_of(entry), sorted(scopes_of(plain_entry(entry)))
 
 text, ours = msgspec.json.decode(sys.stdin.read(), type=tuple[str, dict[str, ConfigEntry]])
 own = [accepted.entry for accepted in read_resources({"": text.encode()}).accepted]
-sys.stdout.buffer.write(msgspec.json.encode({
-    entry.name: (entry, meaning(entry), meaning(ours[entry.name]), scopes_of(entry), scopes_of(ours[entry.name]))
-    for entry in own
-}))
+sys.stdout.buffer.write(msgspec.json.encode({one.name: (one, meaning(one), meaning(ours[one.name])) for one in own}))
 """
+
+
+class StandIn(msgspec.Struct, array_like=True):
+    """The entry that 0.9.0 stored for a manifest, and the scopes in which its servers sent that to proxies."""
+
+    entry: ConfigEntry
+    scopes: frozenset[str]
 
 
 class InPrevious(msgspec.Struct, array_like=True):
@@ -99,21 +105,28 @@ class InPrevious(msgspec.Struct, array_like=True):
     entry: ConfigEntry
     meaning: object
     meaning_of_ours: object
-    scopes: frozenset[str]
-    scopes_of_ours: frozenset[str]
+
+
+@pytest.fixture(scope="module")
+def stand_ins():
+    output = run_in_release(LAST_WITH_STAND_INS, WRITE_STAND_INS, TEXT.encode())
+    found = msgspec.json.decode(output, type=dict[str, StandIn])
+    assert len(found) == len(ENTRIES) == len(MANIFESTS)
+    return found
 
 
 @pytest.fixture(scope="module")
 def previous():
     output = run_in_release(RELEASES[-1], IN_PREVIOUS, msgspec.json.encode((TEXT, ENTRIES)))
     found = msgspec.json.decode(output, type=dict[str, InPrevious])
-    assert len(found) == len(ENTRIES) == len(MANIFESTS)
+    assert len(found) == len(MANIFESTS)
     return found
 
 
-def previous_store():
+def store_at(level, *entries):
     store = Store()
-    store.formats = PREVIOUS.formats
+    store.formats = level
+    store.apply(5, EntriesApply(entries), set())
     return store
 
 
@@ -122,8 +135,9 @@ def as_json(entry):
 
 
 @pytest.mark.parametrize("name", ENTRIES)
-def test_a_resource_is_stored_with_its_real_spec(name):
+def test_a_resource_is_stored_with_only_its_real_spec(name):
     assert ENTRIES[name].body["spec"] == document_of(ENTRIES[name]).spec
+    assert plain_entry(ENTRIES[name]) is ENTRIES[name]
 
 
 @pytest.mark.parametrize("name", ENTRIES)
@@ -132,28 +146,27 @@ def test_the_previous_release_reads_our_entry_like_its_own(previous, name):
 
 
 @pytest.mark.parametrize("name", ENTRIES)
-def test_previous_servers_send_our_entry_to_every_proxy_that_needs_it(previous, name):
-    scopes = previous[name].scopes_of_ours
-    assert scopes >= NARROWER_SCOPES.get(name, previous[name].scopes) or scopes == WIDER_SCOPES.get(name)
-
-
-@pytest.mark.parametrize("name", ENTRIES)
-def test_an_entry_of_the_previous_release_does_not_differ_from_ours(previous, name):
-    theirs, ours = previous[name].entry, ENTRIES[name]
-    assert as_json(plain_entry(theirs)) == as_json(plain_entry(ours))
-    assert document_of(theirs) == document_of(ours)
+def test_an_entry_of_an_earlier_release_does_not_differ_from_ours(stand_ins, previous, name):
+    for theirs in (stand_ins[name].entry, previous[name].entry):
+        assert as_json(plain_entry(theirs)) == as_json(ENTRIES[name])
+        assert document_of(theirs) == document_of(ENTRIES[name])
 
 
 def test_a_team_may_still_write_through_an_agent_of_the_previous_release(previous):
-    names = "AuthorizationPolicy/default/dry-run", "AuthorizationPolicy/default/custom", "Canary/default/api"
-    require_resources(
-        {}, authorizer_with("service:write:api", "intention:write:api"), [previous[name].entry for name in names]
-    )
+    allowed = {
+        "namespaces": {"from": "Selector", "selector": {"matchLabels": {"kubernetes.io/metadata.name": "default"}}}
+    }
+    listeners = [{"name": "http", "port": 80, "protocol": "HTTP", "allowedRoutes": allowed}]
+    gateway = manifest("Gateway", {"gatewayClassName": "mesh", "listeners": listeners}, "edge")
+    (stored,) = (accepted.entry for accepted in read_resources({"": json.dumps(gateway).encode()}).accepted)
+    entry = previous["HTTPRoute/default/at-gateway"].entry
+    assert "full_spec" in entry.body
+    require_resources({stored.key: stored}, authorizer_with("service:write:api"), [entry])
 
 
-def test_the_migration_gives_the_rows_that_this_release_writes_and_leaves_the_others_alone(previous):
-    store = previous_store()
-    store.apply(5, EntriesApply(tuple(one.entry for one in previous.values())), set())
+@pytest.mark.parametrize("written_at", [Level.AUTOMATIC_INTENTIONS_YIELD, Level.ONE_SET_OF_DEFAULTS])
+def test_the_migration_gives_the_rows_that_this_release_writes_and_leaves_the_others_alone(stand_ins, written_at):
+    store = store_at(written_at, *(one.entry for one in stand_ins.values()))
     store.apply(9, FormatsBegin(LEVEL), set())
     rows = store.config.of_kind(RESOURCE)
     assert {row.name: as_json(row) for row in rows} == {name: as_json(entry) for name, entry in ENTRIES.items()}
@@ -161,8 +174,15 @@ def test_the_migration_gives_the_rows_that_this_release_writes_and_leaves_the_ot
     assert [row.name for row in rows if row.modify_index == 5] == ["HTTPRoute/default/at-service"]
 
 
-def test_the_migration_leaves_a_secondarys_replicas_to_the_primary(previous):
-    store, entry = previous_store(), previous["AuthorizationPolicy/default/custom"].entry
+def test_the_released_step_still_gives_the_rows_of_its_release(stand_ins, previous):
+    store = store_at(Level.AUTOMATIC_INTENTIONS_YIELD, *(one.entry for one in stand_ins.values()))
+    store.apply(9, FormatsBegin(Level.ONE_SET_OF_DEFAULTS), set())
+    rows = {row.name: as_json(row) for row in store.config.of_kind(RESOURCE)}
+    assert rows == {name: as_json(one.entry) for name, one in previous.items()}
+
+
+def test_the_migration_leaves_a_secondarys_replicas_to_the_primary(stand_ins):
+    store, entry = store_at(Level.AUTOMATIC_INTENTIONS_YIELD), stand_ins["AuthorizationPolicy/default/custom"].entry
     store.replicas.state = ReplicationState("on")
     store.replicas.rows[entry.key] = Replica(msgspec.structs.replace(entry, create_index=1))
     store.replicas.merge((entry.key,), store.config, store.intentions, 3, set())
@@ -171,10 +191,9 @@ def test_the_migration_leaves_a_secondarys_replicas_to_the_primary(previous):
 
 
 @pytest.mark.parametrize("name", ENTRIES)
-def test_proxies_get_both_forms_of_a_resource_in_the_same_scopes(previous, name):
-    stores = previous_store(), previous_store()
-    for store, entry in zip(stores, (previous[name].entry, ENTRIES[name]), strict=True):
-        store.apply(5, EntriesApply((entry,)), set())
-    scopes = {*previous[name].scopes, *previous[name].scopes_of_ours, *scopes_of(plain_entry(ENTRIES[name]))}
-    theirs, ours = ({scope for scope in scopes if store.config.in_scope(scope)} for store in stores)
-    assert theirs == ours == NARROWER_SCOPES.get(name, previous[name].scopes)
+def test_proxies_get_all_forms_of_a_resource_in_the_same_scopes(stand_ins, previous, name):
+    scopes = {MESH_WIDE, *stand_ins[name].scopes, *scopes_of(ENTRIES[name])}
+    for entry in (stand_ins[name].entry, previous[name].entry, ENTRIES[name]):
+        store = store_at(PREVIOUS.formats, entry)
+        found = {scope for scope in scopes if store.config.in_scope(scope)}
+        assert found == NARROWER_SCOPES.get(name, stand_ins[name].scopes)

@@ -1,4 +1,4 @@
-"""A mesh-wide `tcp` gives the chains that the previous release compiled without any protocol."""
+"""A mesh-wide `tcp` gives the chains that 0.9.0 compiled without any protocol, so its data keeps its meaning."""
 
 import json
 
@@ -12,7 +12,7 @@ from mesh.state.migrations.defaults import STORED_DEFAULTS
 from tests.support.host.needs import needs_history
 from tests.support.resources.effective import effective
 from tests.support.resources.field_table import manifest
-from tests.tools.record_release import RELEASES, run_in_release
+from tests.tools.record_release import run_in_release
 
 pytestmark = needs_history
 
@@ -39,7 +39,8 @@ SERVICES = (
     "plain", "with-defaults", "declared-tcp", "split", "redirected", "failing-over", "routed", "backend", "relayed",
     "pooled", "shifted", "db",
 )  # fmt: skip
-IN_PREVIOUS = """
+LAST_WITHOUT_PROTOCOL = "89038bac"
+COMPILE_CHAINS = """
 import json, sys, msgspec
 from agent.common.definitions.resources import read_resources
 from mesh.effective.compiler import ConfigCompiler
@@ -53,11 +54,11 @@ sys.stdout.buffer.write(msgspec.json.encode({name: compile_chain(name, config, d
 
 @pytest.fixture(scope="module")
 def without_protocol():
-    return json.loads(run_in_release(RELEASES[-1], IN_PREVIOUS, json.dumps((TEXT, SERVICES)).encode()))
+    return json.loads(run_in_release(LAST_WITHOUT_PROTOCOL, COMPILE_CHAINS, json.dumps((TEXT, SERVICES)).encode()))
 
 
 @pytest.mark.parametrize("key", [PROXY_DEFAULTS, CLUSTER_DEFAULTS])
-def test_the_chains_are_those_of_the_previous_release_without_a_protocol(without_protocol, key):
+def test_the_chains_are_those_of_old_data_without_a_protocol(without_protocol, key):
     entries = [accepted.entry for accepted in read_resources({"": TEXT.encode()}).accepted]
     assert len(entries) == len(MANIFESTS)
     built_in = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": dict(STORED_DEFAULTS)})
