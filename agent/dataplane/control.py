@@ -72,6 +72,7 @@ from mesh.wire import WIRE_BYTES_MAX, Codec
 
 PROTOCOL = AGENT_LEVEL
 CONNECTIONS_PROTOCOL = 13  # the first version that knows `ListConnections`, and the lowest that an agent adopts
+METRICS_PROTOCOL = 14  # the first version that sends its metrics in pages, and the lowest that is asked for any
 
 _LENGTH = struct.Struct(">I")
 
@@ -101,7 +102,7 @@ class Ping(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     reports_load: bool = False  # the agent accepts `Load` on this connection
     reports_silent_peers: bool = False  # the agent accepts `SilentPeers` on this connection
     reconnects: bool = False  # the worker asks its HTTP clients to reconnect, which moves them to other workers
-    keeps_replaced: bool = False  # a retained worker of `PREVIOUS` drains unless a connection's first request has it
+    keeps_replaced: bool = False  # a retained worker of level 13 drains unless a connection's first request has it
     host_secret: bytes = b""  # see `agent.dataplane.tls.host_certificates`
 
     def __repr__(self) -> str:
@@ -289,7 +290,6 @@ class StatsReply(msgspec.Struct, frozen=True, kw_only=True, tag=True):
 
     page: MetricPage | None = None
     has_more: bool = False
-    prometheus: str = ""  # a worker of PREVIOUS sends all samples as this text
     examples: dict[str, tuple[str, float, float]] = {}
     istio: list[Increase] = []  # since the previous reading
 

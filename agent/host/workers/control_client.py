@@ -69,7 +69,6 @@ class ControlClient:
         self.on_load: Callable[[Load], None] = lambda _: None
         self.on_admitted: Callable[[], None] = lambda: None
         self.on_silent_peers: Callable[[SilentPeers], None] = lambda _: None
-        self.is_at_risk = False  # a request is pending that a worker of PREVIOUS may answer by disconnecting
         self.over = trio.Event()  # set when the connection closes; further calls raise Unreachable
 
     @property

@@ -97,8 +97,6 @@ class _Reviewer:
                     await self._read_pages(config)
                     self._interrupted.discard(worker)
             except Unreachable as error:
-                if client.over.is_set() and client.is_at_risk:
-                    return  # a query has ended the connection, which `MetricsReader` allows only a few times
                 if client.over.is_set() and worker not in self._interrupted:
                     self._interrupted.add(worker)  # it has exited, or is reviewed again after a reconnect
                 elif not worker.is_released:

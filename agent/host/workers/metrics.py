@@ -68,6 +68,8 @@ class WorkerMetrics:
 
     async def count(self, worker: Worker, *, only_recent: bool = False) -> None:
         """Pass a worker's traffic counters to `counts`. Some are in only one reply, so this waits for a late one."""
+        if not worker.has_metrics:
+            return
         with suppress(LimitExceeded, Unreachable):
             async with worker.counting:
                 reply = await worker.client.call(Count(only_recent=only_recent), timeout_s=HUNG_S)

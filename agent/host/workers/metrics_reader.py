@@ -8,11 +8,8 @@ from agent.host.workers.control_client import ControlClient
 from agent.host.workers.series import Series
 from mesh.errors import Unreachable
 from mesh.proxy.telemetry.istio_metrics import Increase
-lazy from agent.host.workers.previous_metrics import parse_series
 
 READING_S = 30.0  # for all pages, and for the readings that came first
-# Requests to a worker of PREVIOUS. Once retained, it drops its unused proxies even in one that fails.
-TEXT_FAILURES_MAX = 3
 
 
 class MetricsReader:
@@ -23,16 +20,14 @@ class MetricsReader:
         self.retired = self.latest  # the part that is in the totals of exited workers
         self.examples: dict[str, Example] = {}  # exemplars for `latest`
         self.istio: list[Increase] = []  # received, and not yet in the totals
-        self.text_failures = 0  # in a row
         self._reading = trio.Lock()  # a worker has only one position in its pages
 
-    async def read(self, client: ControlClient, page_timeout_s: float, *, is_previous: bool) -> Series:
+    async def read(self, client: ControlClient, page_timeout_s: float) -> Series:
         """Update and return `latest`. Raises Unreachable or LimitExceeded."""
         with trio.move_on_after(READING_S):
             async with self._reading:
                 try:
-                    read = self._read_text if is_previous else self._read_pages
-                    self.latest, self.examples = await read(client, page_timeout_s)
+                    self.latest, self.examples = await self._read_pages(client, page_timeout_s)
                 except (IndexError, ValueError) as error:
                     raise Unreachable(f"worker {client.pid} sent malformed metrics: {error}") from error
                 return self.latest
@@ -49,23 +44,6 @@ class MetricsReader:
                 return series, examples
             await trio.lowlevel.checkpoint_if_cancelled()
             request = Stats(continues=True)
-
-    async def _read_text(self, client: ControlClient, timeout_s: float) -> tuple[Series, dict[str, Example]]:
-        """Read a worker of PREVIOUS, which disconnects if its metrics exceed the frame limit."""
-        if self.text_failures >= TEXT_FAILURES_MAX or client.over.is_set():
-            raise Unreachable(f"the metrics of worker {client.pid} cannot be read")
-        client.is_at_risk = True
-        try:
-            reply = await self._request(client, Stats(), timeout_s)
-        except Unreachable:
-            self.text_failures += 1
-            client.close()  # the next connection ends the request, behind which pings would wait
-            raise
-        finally:
-            client.is_at_risk = client.over.is_set()
-        self.text_failures = 0
-        client.on_admitted()  # it may have dropped proxies, and their calls then hide as many new ones from it
-        return await trio.to_thread.run_sync(parse_series, reply.prometheus), reply.examples
 
     async def _request(self, client: ControlClient, request: Stats, timeout_s: float) -> StatsReply:
         with trio.CancelScope(shield=True):  # the worker reports each increase only once

@@ -13,6 +13,7 @@ from msgspec.structs import replace
 
 from agent.dataplane.control import (
     CONNECTIONS_PROTOCOL,
+    METRICS_PROTOCOL,
     PROTOCOL,
     Ack,
     Adopt,
@@ -83,6 +84,11 @@ class Worker:
     def connections(self) -> int:
         """The number of open connections at the latest ping."""
         return 0 if self.pong is None else self.pong.connections
+
+    @property
+    def has_metrics(self) -> bool:
+        """False for a worker that is too old to be asked for metrics. It would disconnect if it had too many."""
+        return self.pong is None or self.pong.protocol >= METRICS_PROTOCOL
 
     @property
     def pid(self) -> int:
@@ -199,8 +205,7 @@ class Worker:
 
     async def statistics(self) -> Series:
         """Read and return the worker's metrics. Raises Unreachable or LimitExceeded."""
-        is_previous = self.pong is not None and self.pong.protocol < PROTOCOL
-        return await self.metrics.read(self.client, CALL_TIMEOUT_S, is_previous=is_previous)
+        return await self.metrics.read(self.client, CALL_TIMEOUT_S) if self.has_metrics else Series()
 
 
 @dataclass(eq=False)

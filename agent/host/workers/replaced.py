@@ -102,7 +102,7 @@ class ReplacedWorkers:
             return False
         self._silent_peers.follow(client)
         await nursery.start(client.run)
-        await self._ping(worker, client)  # without this first request, a retained worker of PREVIOUS would drain
+        await self._ping(worker, client)  # without this first request, a retained worker of level 13 would drain
         worker.client = client  # from here on, other tasks send requests too
         await nursery.start(self._follow, worker)
         if worker.unconfirmed is not None:

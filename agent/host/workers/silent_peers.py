@@ -1,6 +1,6 @@
 """Receives the silent peers that the proxy workers report, and returns the lost ones (`mesh.proxy.health.lost_peers`).
 
-A worker repeats its report every second, so neither a report nor a decision needs a retry. A worker of `PREVIOUS`
+A worker repeats its report every second, so neither a report nor a decision needs a retry. A worker of level 13
 reports nothing, and so never gets a request that it does not know.
 """
 

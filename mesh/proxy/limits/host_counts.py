@@ -8,7 +8,7 @@ The counts are not locked, so other workers may miss a new admission for a few m
 
 A worker holds a row for as long as it refers to a `Row` or to its `cells`, which includes the calls that outlast their
 listener. Once all rows of a part have names, a new name takes a row that no worker holds, or else one of the next part.
-A part takes memory only once it is used. Workers of PREVIOUS share the first part, and know no other.
+A part takes memory only once it is used. Replaced workers of level 13 share the first part, and know no other.
 """
 
 from collections.abc import Callable
@@ -91,7 +91,7 @@ class HostCounts:
         return self._parts[at // PART_WORDS]
 
     def _reached_parts(self) -> list[_Part]:
-        """Return the parts that may have names. A worker of PREVIOUS cuts the others off the file when it starts."""
+        """Return the parts that may have names. Reading the others would make them take memory."""
         count = 1
         while count < len(self._parts) and self._parts[count - 1].is_named:
             count += 1

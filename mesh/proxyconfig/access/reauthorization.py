@@ -122,7 +122,7 @@ class Reauthorization:
             rules = listener_rules(listed, self._sidecars.get(listed.proxy_id), self._config)
             listener = self._listeners.get(listed)
             if listener is None or listener.rules != rules:
-                # A worker of PREVIOUS has no digest, so only a change between two reviews is known.
+                # A worker of level 13 has no digest, so only a change between two reviews is known.
                 has_changed = (
                     listed.rules_digest != rules_digest(rules) if listed.rules_digest else listener is not None
                 )

@@ -109,8 +109,9 @@ async def test_a_worker_that_does_not_reply_is_killed_before_configure_returns(h
         assert not await echoes(stream)
 
 
-async def test_a_worker_of_the_previous_release_keeps_its_connections_until_a_deny(host):
-    previous = await host.start_worker_of(RELEASES[-1])
+@pytest.mark.parametrize("release", RELEASES[-2:])
+async def test_a_worker_of_the_last_two_releases_keeps_its_connections_until_a_deny(host, release):
+    previous = await host.start_worker_of(release)
     stream = await trio.open_tcp_stream(host.address, OUTBOUND)
     assert await echoes(stream)
     async with host.agent("B") as workers:

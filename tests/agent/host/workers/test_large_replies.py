@@ -5,18 +5,17 @@ import trio
 from msgspec.structs import replace
 
 from agent.dataplane.control import Describe, Ping, Stats
-from agent.host.workers.metrics_reader import TEXT_FAILURES_MAX
-from agent.host.workers.previous_metrics import parse_series
 from mesh.errors import Unreachable
 from mesh.proxy.sidecar_config import OutboundListener, TargetConfig
 from mesh.wire import WIRE_BYTES_MAX
 from tests.agent.host.workers.upgraded_host import OUTBOUND, denying, echoes, total
-from tests.support.agents.clusters import until
 from tests.support.agents.workers import metrics_text
 from tests.support.host.deadlines import DEADLINE_S
 from tests.tools.record_release import RELEASES
 
 pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
+
+WITHOUT_PAGES = "89038bac"  # the last release whose workers send all metrics in one frame
 
 
 def with_long_names(host, sidecar, count, length):
@@ -40,29 +39,24 @@ async def test_a_reply_that_is_too_large_fails_only_its_query(host):
         assert await echoes(stream)
 
 
-@pytest.mark.parametrize("is_in_use", [True, False])
-async def test_a_previous_worker_with_too_many_metrics_keeps_its_connections_until_a_deny(host, is_in_use):
+async def test_a_worker_without_pages_is_not_asked_for_metrics_and_keeps_its_connections_until_a_deny(host):
     usual, (web, api, idle) = host.config, host.config.sidecars
-    large = with_long_names(host, web if is_in_use else idle, 10, 25_000)
-    host.config = replace(usual, sidecars=(large, api, idle) if is_in_use else (web, api, large))
-    previous = await host.start_worker_of(RELEASES[-1])
+    host.config = replace(usual, sidecars=(with_long_names(host, web, 10, 25_000), api, idle))
+    old = await host.start_worker_of(WITHOUT_PAGES)
     stream = await trio.open_tcp_stream(host.address, OUTBOUND)
     assert await echoes(stream)
     host.config = usual
     async with host.agent("B") as workers:
         (worker,) = workers.replaced
-        # The worker drops an unused proxy, and its metrics fit from then on.
-        await until(lambda: worker.metrics.text_failures == TEXT_FAILURES_MAX if is_in_use else worker.metrics.latest)
-        await until(lambda: not worker.client.over.is_set())
-        assert "larger than the wire limit" in previous.log.read_text()
         assert "envoy_server_live 1" in "".join(await workers.stats())
-        assert (worker.pid, worker.is_retained, worker.unconfirmed) == (previous.pid, True, None)
+        assert "larger than the wire limit" not in old.log.read_text()
+        assert (worker.pid, worker.is_retained, worker.unconfirmed) == (old.pid, True, None)
         assert await echoes(stream)
         await host.supervisor.configure(denying(usual))
         assert not await echoes(stream)
     await stream.aclose()
-    previous.process.kill()  # it would wait for a last reading
-    await trio.to_thread.run_sync(previous.close)
+    old.process.kill()  # it would wait for a last reading
+    await trio.to_thread.run_sync(old.close)
 
 
 async def test_counters_continue_from_those_of_a_previous_worker(host):
@@ -71,14 +65,10 @@ async def test_counters_continue_from_those_of_a_previous_worker(host):
     previous = await host.start_worker_of(RELEASES[-1])
     stream = await trio.open_tcp_stream(host.address, OUTBOUND)
     assert await echoes(stream)
-    previous.connect()
-    text = previous.ask(Stats()).prometheus
-    previous.disconnect()
-    assert sorted("".join(parse_series(text).text()).splitlines()) == sorted(text.splitlines())
     async with host.agent("B") as workers:
         new, _pid = await host.connect()
-        own = await metrics_text(workers.workers[0])
-        assert series_names(own) >= series_names(text) - series_names(text, "mesh_")
+        own, former = [await metrics_text(worker) for worker in (*workers.workers, *workers.replaced)]
+        assert series_names(own) >= series_names(former) - series_names(former, "mesh_") != set()
         merged = "".join(await workers.stats())
         assert len(series_names(merged)) == sum(line[0] != "#" for line in merged.splitlines())
         assert total(merged, "envoy_listener_downstream_cx_total") == 4

@@ -6,7 +6,6 @@ from agent.dataplane.control import MetricPage
 from agent.dataplane.process.responder import page_of
 from agent.dataplane.telemetry.exposition import sample_name
 from agent.dataplane.telemetry.metrics import Histogram, flattened
-from agent.host.workers.previous_metrics import parse_series
 from agent.host.workers.series import Series, WorkerStatistics
 
 
@@ -49,7 +48,7 @@ def test_a_series_on_two_pages_adds_up_and_a_sum_of_workers_changes_none_of_them
 
 
 @pytest.mark.parametrize("labels", [{}, {"z": "1"}, {"a": "1"}, {"z": 'a"\n\\n, b="', "a": "{} 2", "k": ""}])
-def test_a_vector_has_a_line_for_each_series_and_is_read_back_from_that_text(labels):
+def test_a_vector_has_a_line_for_each_series(labels):
     samples = [histogram(labels, 0, 3, 19), ("x_rq_xx", labels, (1, 2, 3, 4, 5)), ("y", labels, 2**40)]
     shown = lines(series(*samples))
     expected = [f"{sample_name(name, labels)} {value:.15g}" for name, labels, value in flattened(samples)]
@@ -57,8 +56,6 @@ def test_a_vector_has_a_line_for_each_series_and_is_read_back_from_that_text(lab
     assert [line for line in shown if line[0] == "#"] == [
         "# TYPE h histogram", "# TYPE x_rq_xx counter", "# TYPE y counter",
     ]  # fmt: skip
-    assert lines(parse_series("\n".join(shown))) == shown
-    assert not parse_series("\n".join(shown[:5]))  # a histogram that the limit of series has cut
 
 
 @pytest.mark.parametrize(

@@ -79,7 +79,7 @@ def test_a_full_table_leaves_each_worker_its_own_limits():
     assert host.worker(1).row("17") is not None
 
 
-def test_rows_beyond_the_first_part_are_shared_too_and_the_previous_release_shares_that_part():
+def test_rows_beyond_the_first_part_are_shared_too_and_a_worker_of_level_13_shares_that_part():
     host = Host(WORDS)
     first, second = host.worker(0, 1), host.worker(1, 0)
     previous = HostCounts(host.words[:PART_WORDS], 2, Turns(), lambda: host.now)
