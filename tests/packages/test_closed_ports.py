@@ -5,7 +5,7 @@ import subprocess
 import pytest
 
 from tests.packages.machines import COMPOSE_ROOT, SMOKE_ROOT
-from tests.packages.workload_hosts import INSTALL, PREVIOUS_RELEASE, workload_hosts, write, write_unit
+from tests.packages.workload_hosts import INSTALL_STOPPED, WITH_OPEN_PORTS, workload_hosts, write, write_unit
 from tests.support.agents.processes import wait_until
 from tests.support.host.needs import needs_history
 
@@ -76,8 +76,8 @@ def test_a_port_stays_closed_until_a_command_opens_it():
 
 @needs_history
 @pytest.mark.skipif(not COMPOSE_ROOT.exists(), reason="needs Debian 13: run `.ci/install compose_root`")
-def test_an_upgrade_closes_no_port_and_replaces_the_sets_that_crash_an_older_nft():
-    with workload_hosts("host", release=PREVIOUS_RELEASE, root=COMPOSE_ROOT, without_mesh=["outside"]) as (
+def test_an_upgrade_from_open_ports_closes_none_and_new_rules_crash_no_older_nft():
+    with workload_hosts("host", release=WITH_OPEN_PORTS, root=COMPOSE_ROOT, without_mesh=["outside"]) as (
         host,
         outside,
     ):
@@ -95,8 +95,8 @@ def test_an_upgrade_closes_no_port_and_replaces_the_sets_that_crash_an_older_nft
         shown = host.require(redirect)
         assert not older_nft_works()
 
-        host.require(INSTALL)
-        wait_until(older_nft_works, timeout_s=60)
+        host.require(INSTALL_STOPPED)
+        host.eventually("mesh intention list")
         host.require(f"mesh service add api -port 8001 && {redirect} && nft flush ruleset")
         host.eventually("mesh redirect-traffic -show", shown)
         assert older_nft_works()

@@ -53,23 +53,21 @@ def call(host):
         return get(host, connection)
 
 
-def test_an_upgrade_and_a_clients_rollback_fail_no_call_and_close_no_connection(hosts):
+def test_an_upgrade_and_a_clients_rollback_need_no_acceptance_fail_no_call_and_close_no_connection(hosts):
     server, client = hosts
 
     def install(host, command, version):
-        host.require(command)
+        output = host.require(command)
         server.eventually(f"mesh members | grep '^{host.name} '", version)
         served = results.total()
         wait_until(lambda: results.total() > served + 200, timeout_s=DEADLINE_S)
+        return output
 
     client.require("touch /srv/app/start-old")
     assert_open(client, 6)
     with repeating(partial(call, server), partial(call, client)) as results:
-        status, output = server.run(INSTALL)
-        assert (bool(status), "its callers begin to appear as 192.0.0.171" in output) == (True, True), output
-        server.require(re.findall(r"first server: (.* -accept)", output)[0])
-        for host in (server, client):
-            install(host, INSTALL, RELEASE)
+        for host, verdict in ((server, f"The upgrade to {RELEASE} changes no call"), (client, "may be upgraded")):
+            assert verdict in install(host, INSTALL, RELEASE)
             assert_open(client, 6)
         client.require("touch /srv/app/start-new")  # the rollback also meets connections of this release's workers
         assert_open(client, 12)

@@ -5,10 +5,9 @@ import re
 import pytest
 
 from tests.packages.workload_hosts import (
-    INSTALL,
-    PREVIOUS_RELEASE,
-    START_ACCEPTING,
+    INSTALL_STOPPED,
     UDP,
+    WITH_OPEN_PORTS,
     workload_hosts,
     write,
     write_unit,
@@ -273,21 +272,19 @@ def test_peers_keep_their_access_without_a_server_and_without_the_agent(hosts):
         assert is_refused(outside, f"{two.address}:{PEERS}")
 
 
-def test_an_upgrade_cuts_no_client_and_lists_the_command_that_closes_the_other_ports():
-    with workload_hosts("new", "old", release=PREVIOUS_RELEASE) as (new, old):
-        for host in (new, old):
-            write(host, "/srv/server.py", SERVER)
-            write_unit(host, "broker", f"{SERVE} :{AMQP} :{STREAM} :{ADMIN}")
-            host.require(f"systemctl start broker && mesh service add broker -unit broker -port {AMQP} -callers web")
-        new.require(f"systemctl stop mesh && {INSTALL} && {START_ACCEPTING}")
-        report = new.eventually("mesh check; true", f"without mTLS or intentions ({STREAM}, {ADMIN})")
-        assert old.require(f"{CURL} {new.address}:{ADMIN}") == f"new {ADMIN} {old.address}"
-        write(new, "expected.yaml", "Kind: expectations\nExpect: ['nothing but web may call broker']")
-        new.eventually("! mesh diff -f expected.yaml", f"open port ({ADMIN}, {STREAM})")
+def test_an_upgrade_from_open_ports_cuts_no_client_and_lists_the_command_that_closes_them():
+    with workload_hosts("host", release=WITH_OPEN_PORTS, without_mesh=["outside"]) as (host, outside):
+        write(host, "/srv/server.py", SERVER)
+        write_unit(host, "broker", f"{SERVE} :{AMQP} :{STREAM} :{ADMIN}")
+        host.require(f"systemctl start broker && mesh service add broker -unit broker -port {AMQP} -callers web")
+        host.require(INSTALL_STOPPED)
+        report = host.eventually("mesh check; true", f"without mTLS or intentions ({STREAM}, {ADMIN})")
+        assert outside.require(f"{CURL} {host.address}:{ADMIN}") == f"host {ADMIN} {outside.address}"
+        write(host, "expected.yaml", "Kind: expectations\nExpect: ['nothing but web may call broker']")
+        host.eventually("! mesh diff -f expected.yaml", f"open port ({ADMIN}, {STREAM})")
 
-        new.require(f"mesh service add broker -port {AMQP},{STREAM}")
-        assert call(old, "web", f"broker:{STREAM}") == f"new {STREAM} {old.address}"
-        old.require(f"{CURL} {new.address}:{ADMIN}")
-        output = new.require(re.findall(r"to close them, run: (mesh service add [-\w =.]+false)", report)[0])
-        assert "broker on old, which has Mesh 0.9.0" in output
-        assert is_refused(old, f"{new.address}:{ADMIN}")
+        host.require(f"mesh service add broker -port {AMQP},{STREAM}")
+        host.eventually(f"mesh service run web {CURL} broker:{STREAM}", f"host {STREAM} ")
+        outside.require(f"{CURL} {host.address}:{ADMIN}")
+        host.require(re.findall(r"to close them, run: (mesh service add [-\w =.]+false)", report)[0])
+        assert is_refused(outside, f"{host.address}:{ADMIN}")

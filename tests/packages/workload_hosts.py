@@ -26,6 +26,7 @@ from tests.tools.record_release import RELEASES, checkout
 
 INSTALL = "dpkg --install /packages/mesh_*.deb"  # also an upgrade, to the same version
 PREVIOUS_RELEASE = RELEASES[-1]  # the only one from which a running agent upgrades
+WITH_OPEN_PORTS = "89038bac"  # the last release that left the ports of processes, and the other ports of units, open
 START_ACCEPTING = f"systemctl set-environment MESH_ACCEPT_UPGRADE={RELEASE} && systemctl start mesh"
 # The files of any release open after this. The containers and units keep running, but the agent and its workers end.
 INSTALL_STOPPED = f"""systemctl stop mesh && (systemctl kill mesh; true) &&
