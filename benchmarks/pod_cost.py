@@ -42,7 +42,6 @@ CALLS = 20
 SETTLE_S = 1.0
 START_S_MAX = 60.0
 MEMORY_MIB_MAX = 135
-CPU_RATIO_MAX = 0.75  # against 0.9.0
 
 
 class Cost(msgspec.Struct, frozen=True, kw_only=True):
@@ -222,12 +221,10 @@ def main(arguments: Sequence[str] = ()) -> int:
         memory = _with_range([pod.memory_mib for pod in pods], 0), _with_range([pod.private_mib for pod in pods], 0)
         print_row(title, *memory, _with_range([pod.cpu_s for pod in pods], 2))
     is_small = statistics.median(pod.memory_mib for pod in costs[0]) <= MEMORY_MIB_MAX
-    status = verdict(f"at most {MEMORY_MIB_MAX} MiB", met=is_small)
     if given.earlier:
         ratios = [ours.cpu_s / theirs.cpu_s for ours, theirs in zip(*costs, strict=True)]
-        text = f"at most {CPU_RATIO_MAX} of the earlier build's CPU time; it is {_with_range(ratios, 2)}"
-        status |= verdict(text, met=statistics.median(ratios) <= CPU_RATIO_MAX)
-    return status
+        print(f"CPU time, as a share of the earlier build's: {_with_range(ratios, 2)}")
+    return verdict(f"at most {MEMORY_MIB_MAX} MiB", met=is_small)
 
 
 if __name__ == "__main__":

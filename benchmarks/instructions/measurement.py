@@ -53,8 +53,7 @@ def measure(case_name: str, build: str, *, istio_metrics: bool = False) -> Profi
                 "OTEL_TRACES_SAMPLER_ARG": "1e-9",  # see TRACED_EVERY
                 "OTEL_METRICS_EXPORTER": "none",
             }
-        settings = {"connect": {"initial_protocol": "auto"}, "proxy_workers": 1}  # `PREVIOUS` needs the first
-        agent = InstalledAgent("host", Path(name), environment=environment, settings=settings)
+        agent = InstalledAgent("host", Path(name), environment=environment, settings={"proxy_workers": 1})
         agent.program = f"{name}/recording-agent"
         Path(agent.program).write_text(f"#!{installation}/bin/python{_RECORDING_AGENT}")
         Path(agent.program).chmod(0o700)
