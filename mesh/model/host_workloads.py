@@ -138,7 +138,7 @@ class WorkloadSpec(
     is_opening_ports: bool = False
     hints: _Hints = {}
     registers_port: bool = False
-    joins_registration: bool = False  # true for every unit, except from a root process of PREVIOUS
+    joins_registration: bool = False  # true for every unit; only an agent of PREVIOUS reads it
     port_access: Literal["", "closed", "open", "leaving"] = ""
     captured_digest: int | None = None
     listening_ports: _Ports = ()

@@ -25,7 +25,7 @@ from tests.tools.record_release import checkout
 
 pytestmark = pytest.mark.extended
 
-AUTOMATIC = {"JoinsRegistration": True, "RegistersPort": True, "PortAccess": "closed", "Process": "1"}
+AUTOMATIC = {"RegistersPort": True, "PortAccess": "closed", "Process": "1"}
 
 
 @pytest.fixture(scope="module")
@@ -94,7 +94,7 @@ def test_a_key_that_an_applications_label_selects_needs_its_own_token(root, kind
         create_secret(root, files)
         permission, key = "/ns/default/secret/bank", {"credentialName": "bank"}
     apply(root, service_entry(host, target_port=443), tls_rule(host, "MUTUAL", selector={"team": kind}, **key))
-    root.enroll(name, name, Ports=[port], JoinsRegistration=True)
+    root.enroll(name, name, Ports=[port])
 
     def is_denied():
         return "grant that to the application's token" in problems(root, name)
@@ -108,9 +108,9 @@ def test_a_key_that_an_applications_label_selects_needs_its_own_token(root, kind
     register(limited, name, port, Tags=[f"team={kind}"])
     wait_until(is_denied, why=lambda: problems(root, name))
     limited.call("PUT", f"/v1/agent/service/deregister/{name}-1")  # the labels stay, and so does their author
-    root.enroll(name, name, Ports=[port], JoinsRegistration=True, Run="2")
+    root.enroll(name, name, Ports=[port], Run="2")
     assert is_denied()
-    root.enroll(name, name, Ports=[port], JoinsRegistration=True, Run="2", Meta={"team": kind})
+    root.enroll(name, name, Ports=[port], Run="2", Meta={"team": kind})
     wait_until(lambda: not problems(root, name), why=lambda: problems(root, name))
 
 
@@ -121,11 +121,11 @@ def test_an_applications_label_cannot_lift_an_egress_restriction(root):
 
     apply(root, sidecar("free", {"tier": "free"}, "ALLOW_ANY"))
     apply(root, sidecar("wiki", {"app": "wiki"}, "REGISTRY_ONLY"))
-    root.enroll("wiki", "wiki", Ports=[7200], JoinsRegistration=True)
+    root.enroll("wiki", "wiki", Ports=[7200])
     register(application(root, "wiki"), "wiki", 7200, Meta={"tier": "free"})
     wait_until(lambda: "cannot widen its egress" in problems(root, "wiki"), why=lambda: problems(root, "wiki"))
     assert root.workloads()["wiki"]["EgressMode"] == "enforce"
-    root.enroll("wiki", "wiki", Ports=[7200], JoinsRegistration=True, Meta={"tier": "free"})
+    root.enroll("wiki", "wiki", Ports=[7200], Meta={"tier": "free"})
     wait_until(lambda: root.workloads()["wiki"]["EgressMode"] != "enforce" and not problems(root, "wiki"))
 
 
@@ -191,9 +191,9 @@ def test_an_upgrade_fails_no_call_and_gives_the_key_only_to_the_application_with
     root, (to_bank, to_api, of_blog), statuses, is_done = Root(agent, ROOT), free_ports(3), [], threading.Event()
 
     def enroll_all():
-        root.enroll("api", "api", Ports=[api.port], Address=api.address, JoinsRegistration=True)
-        root.enroll("pay", "pay", Ports=[7501], Upstreams={host: to_bank, "api": to_api}, JoinsRegistration=True)
-        root.enroll("blog", "blog", Ports=[7502], Upstreams={host: of_blog}, JoinsRegistration=True)
+        root.enroll("api", "api", Ports=[api.port], Address=api.address)
+        root.enroll("pay", "pay", Ports=[7501], Upstreams={host: to_bank, "api": to_api})
+        root.enroll("blog", "blog", Ports=[7502], Upstreams={host: of_blog})
 
     def status_at(port):
         try:

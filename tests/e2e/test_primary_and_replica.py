@@ -22,7 +22,7 @@ class Member:
         self.root, self.host, self.name, self.port = world.server, world.server_host, name, port
         self.listen()
         stack.callback(self.stop)
-        self.root.enroll(name, "api", Ports=[port], Process="1", JoinsRegistration=True)
+        self.root.enroll(name, "api", Ports=[port], Process="1")
 
     def listen(self):
         with self.host.entered():

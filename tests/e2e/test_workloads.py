@@ -579,7 +579,7 @@ def test_a_unit_that_registers_itself_is_one_instance(world, own_id, registers_f
 
     if registers_first:
         register()
-    root.enroll("till", "till", Ports=[7007], JoinsRegistration=True)
+    root.enroll("till", "till", Ports=[7007])
     register()
     assert [service["ID"] for service in listed("service/till")] == [own_id]
     (sidecar,) = listed("connect/till?passing")
@@ -589,14 +589,14 @@ def test_a_unit_that_registers_itself_is_one_instance(world, own_id, registers_f
     root.call("PUT", f"/v1/agent/service/deregister/{own_id}")
     assert listed("service/till") == listed("connect/till?passing") == []
     register()
-    assert root.enroll("till", "till", Ports=[7007], JoinsRegistration=True, Run="2")["Ready"]
+    assert root.enroll("till", "till", Ports=[7007], Run="2")["Ready"]
     root.remove("till")
     assert [name for name in root.call("GET", "/v1/agent/services") if "till" in name] == [own_id]
     root.call("PUT", f"/v1/agent/service/deregister/{own_id}")
 
 
 def test_a_unit_that_registers_a_new_id_at_each_start_is_one_instance_that_fails_once_it_is_stopped(world):
-    root, fields = world.server, {"Ports": [7011], "JoinsRegistration": True, "PortAccess": "closed"}
+    root, fields = world.server, {"Ports": [7011], "PortAccess": "closed"}
     stopped = {"Health": "critical", "ClosedPorts": [7011], **fields}
 
     def register(service_id):
@@ -650,7 +650,7 @@ def test_check_names_the_crash_of_a_unit_and_its_crash_loop(world):
 
 @pytest.mark.extended
 def test_a_registration_waits_for_its_random_port_while_other_units_start(world):
-    root, fields = world.server, {"JoinsRegistration": True, "RegistersPort": True, "PortAccess": "closed"}
+    root, fields = world.server, {"RegistersPort": True, "PortAccess": "closed"}
     with ExitStack() as stack, ThreadPoolExecutor() as pool:
         with world.server_host.entered():
             stack.callback(Application("0.0.0.0", 7010, name="kiln").stop)
@@ -710,12 +710,9 @@ def test_an_open_port_is_captured_and_outdated_rules_cause_no_plaintext_call(wor
         root.call("DELETE", "/v1/connect/intentions/exact?source=web&destination=desk")
 
 
-def test_a_stale_registration_stops_no_calls_to_a_unit_that_the_previous_release_enrolls(world):
+def test_a_unit_is_not_ready_while_the_registration_at_its_port_fails(world):
     root, body = world.server, {"ID": "stale", "Name": "kiosk", "Port": 7009, "Check": {"TTL": "1h"}}
     root.call("PUT", "/v1/agent/service/register", body)
-    status = root.enroll("kiosk", "kiosk", Ports=[7009])
-    assert status["Ready"]
-    assert "second instance" in str(status["Problems"])
-    assert not root.enroll("kiosk", "kiosk", Ports=[7009], JoinsRegistration=True)["Ready"]
+    assert not root.enroll("kiosk", "kiosk", Ports=[7009])["Ready"]
     root.remove("kiosk")
     root.call("PUT", "/v1/agent/service/deregister/stale")

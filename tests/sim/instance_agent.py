@@ -125,7 +125,7 @@ class Agent:
         return None
 
     def link(self, workload_id, spec, *, claims_port):
-        if not spec.joins_registration:
+        if spec.kind != "unit":
             return Link()
         linked_id = self.entries[workload_id].entry.meta.get(LISTED_AS_KEY, "") if workload_id in self.entries else ""
         own = own_registration(spec, self.index.of_service(spec.service, linked_id), ())

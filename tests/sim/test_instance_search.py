@@ -163,7 +163,7 @@ class World:
         self.running[name] = Run(workload_id=workload_id, process=process, version=self.versions[name])
         if name in UNITS:
             ports, former = (UNITS[name],), self.wanted.get(name)
-            spec = WorkloadSpec(service="shop", kind="unit", joins_registration=True, port_access="closed")
+            spec = WorkloadSpec(service="shop", kind="unit", port_access="closed")
             spec = replace(spec, result=former.result, exit_status=9, restarts=former.restarts + 1) if former else spec
             spec = replace(spec, started_at=next(self.agent.clock) * self.reports_starts)
         else:

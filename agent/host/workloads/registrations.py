@@ -93,7 +93,7 @@ class UnitRegistrations:
         if spec.kind == "command":
             return Link(is_unlisted=True)  # discovery must not return a command, which has no port
         candidates = self._of_service(spec.service)
-        if not spec.joins_registration:
+        if spec.kind == "container":
             return Link(
                 claim=_claim(spec, "") if claims_port else "", hint=next(self._separate(spec, candidates), None)
             )
@@ -117,12 +117,8 @@ class UnitRegistrations:
 
     def _separate(self, spec: WorkloadSpec, registrations: list[Service]) -> Iterator[tuple[str, str]]:
         for service in (service for service in registrations if service.port and not self._has_sidecar(service)):
-            if spec.kind == "container":
-                text = f"calls to the address that {service.service_id} has registered do not use the mesh"
-                yield text, f"call {spec.service} by name"
-            elif service.port in spec.ports:
-                text = f"{service.service_id} is registered at its port, and is listed as a second instance"
-                yield text, "deregister that, or repeat `mesh service add` while that is healthy"
+            text = f"calls to the address that {service.service_id} has registered do not use the mesh"
+            yield text, f"call {spec.service} by name"
 
     def _hints(self, spec: WorkloadSpec, registrations: list[Service]) -> Iterator[tuple[str, str]]:
         address = self._node().address

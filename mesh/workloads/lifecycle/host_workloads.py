@@ -340,9 +340,7 @@ class HostWorkloads:
         return [
             instance.workload_id
             for instance in self.instances.of_service(fold(service.service))
-            if (spec := instance.spec)
-            and spec.joins_registration
-            and (spec.registers_port or service.port in spec.ports)
+            if (spec := instance.spec) and spec.kind == "unit" and (spec.registers_port or service.port in spec.ports)
         ]
 
     def has_crashed(self, workload_id: str) -> bool:
