@@ -82,10 +82,7 @@ def _delete_outdated_inputs(folder: Path, inputs: Journal) -> None:
 
 
 def _report_tag_cache_limit(folder: Path, settings: DnsSettings) -> None:
-    """Warn on a host that 0.9.0 exempted from `dns_config.tag_cache_max_age`, because it had the cache before.
-
-    The marker stays, because PREVIOUS would exempt every host without one after a rollback.
-    """
+    """Warn on a host that 0.9.0 exempted from `dns_config.tag_cache_max_age`, because it had the cache before."""
     has_default_limit = settings.use_cache and settings.tag_cache_max_age_s == DnsSettings().tag_cache_max_age_s
     with suppress(OSError):
         if has_default_limit and (folder / "discovery-origin").read_bytes() == b"earlier release\n":

@@ -105,7 +105,7 @@ class Record(msgspec.Struct, kw_only=True):  # mutable: it follows the engine's 
     captured: tuple[Address, ...] = ()
     late: LateStart | None = None
     isolated_subnets: tuple[str, ...] = ()  # of all the engine's networks without `icc`
-    # Only PREVIOUS reads these two, after a rollback. Without them it would open UDP ports and change source addresses.
+    # Only the migrations read these two. If repeated, they would otherwise open UDP ports and change source addresses.
     closes_udp: bool = True
     is_earlier_service: bool = False
 

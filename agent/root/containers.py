@@ -151,7 +151,7 @@ class Containers:
                     self._broker.remove(record.namespace)
 
     def _open(self, record: Record) -> None:
-        record.labels = with_default_source_ip(record.labels)  # PREVIOUS stores only the container's own label
+        record.labels = with_default_source_ip(record.labels)  # an old record has only the container's own label
         container = Container(record)
         try:
             self._broker.add(container.namespace, container.network.descriptor)

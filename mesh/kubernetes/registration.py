@@ -133,7 +133,6 @@ def _workload_ports(workload: Workload, service: WorkloadService) -> WorkloadPor
     ports = WorkloadPorts(
         closed=_closed_ports(workload, service),
         intentions=intentions,
-        strict=tuple(port for port in workload.strict_ports if port in intentions),
         namespace=workload.namespace,
         account=identity.name if has_own_account else "",
         originals={name: original for name, original in _originals(workload).items() if name in names},
@@ -148,7 +147,6 @@ def _workload_ports(workload: Workload, service: WorkloadService) -> WorkloadPor
         direct=direct,
         all=workload.all_ports,
         others=tuple(sorted(others)) if workload.all_ports else (),
-        strict=workload.strict_ports,
         is_service=bool(service.ports or service.cluster_ips or service.is_former),
     )
 

@@ -11,7 +11,6 @@ from mesh.model.config.config_entry import PROXY_DEFAULTS
 from mesh.rules.effective.config import EffectiveConfig
 from mesh.rules.effective.workload import WorkloadConfig
 from mesh.rules.resources.names import labels_of
-from mesh.rules.traffic.sources import Sourced
 
 
 def port_services(proxy: Proxy, port: ServicePort) -> tuple[str, ...]:
@@ -51,19 +50,17 @@ def port_workload(own: WorkloadConfig, listing: Sequence[WorkloadConfig], proxy:
 
     The mTLS mode is that of the first one, unless a rule for another one requires mTLS.
     """
-    ports = workload_ports(proxy)
-    if len(listing) > 1 or listing[0] is not own:
-        deciding = next((workload for workload in listing if _requires_mtls(workload, port)), listing[0])
-        verifying = () if port in ports.not_http else listing
-        own = replace(
-            own,
-            mtls=deciding.mtls,
-            port_mtls=deciding.port_mtls,
-            authorization=_distinct(policy for workload in listing for policy in workload.authorization),
-            authentication=_distinct(rule for workload in verifying for rule in workload.authentication),
-        )
-    is_strict = port in ports.strict  # only a controller of `PREVIOUS` lists such ports
-    return replace(own, mtls=Sourced("strict")) if is_strict else own
+    if len(listing) == 1 and listing[0] is own:
+        return own
+    deciding = next((workload for workload in listing if _requires_mtls(workload, port)), listing[0])
+    verifying = () if port in workload_ports(proxy).not_http else listing
+    return replace(
+        own,
+        mtls=deciding.mtls,
+        port_mtls=deciding.port_mtls,
+        authorization=_distinct(policy for workload in listing for policy in workload.authorization),
+        authentication=_distinct(rule for workload in verifying for rule in workload.authentication),
+    )
 
 
 def _requires_mtls(workload: WorkloadConfig, port: int) -> bool:

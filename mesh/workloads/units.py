@@ -148,8 +148,7 @@ def drop_in(unit: str, definition: UnitDefinition, *, mounts: bool = False, has_
     start = _START if has_start_pre else _ONLY_CONDITION
     mount = f"BindReadOnlyPaths=-{hosts_file(definition.service, unit)}:/etc/hosts\n" if mounts else ""
     companion = f" {companion_of('%n')}" if definition.has_port else ""
-    # Without the last field, a rollback to PREVIOUS would list the unit and its application's registration separately.
-    explicit = {"closes_other_ports": definition.closes_other_ports, "joins_registration": True}
+    explicit = {"closes_other_ports": definition.closes_other_ports}
     encoded = msgspec.json.encode(msgspec.to_builtins(definition) | explicit).decode()
     return _DROP_IN.format(companion=companion, start=start, mount=mount, key=_KEY, definition=encoded)
 
@@ -157,7 +156,8 @@ def drop_in(unit: str, definition: UnitDefinition, *, mounts: bool = False, has_
 def definition_in(text: str) -> UnitDefinition | None:
     """Return the definition in a drop-in, or None if Mesh has not written the file. Raises ConfigError."""
     _, is_ours, rest = text.partition(f"\n[X-Mesh]\n{_KEY}")
-    rest = rest.replace('"source_ip":"caller-or-local"', '"source_ip":"caller"')  # of PREVIOUS, also after a rollback
+    # This retired value outlasts the migration in a read-only drop-in, and in one that was written during a rollback.
+    rest = rest.replace('"source_ip":"caller-or-local"', '"source_ip":"caller"')
     try:
         return msgspec.json.decode(rest.partition("\n")[0], type=UnitDefinition) if is_ours else None
     except msgspec.MsgspecError as error:

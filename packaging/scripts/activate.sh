@@ -55,7 +55,7 @@ for file in /usr/local/bin/mesh /etc/systemd/system/mesh.service; do
 done
 
 [ ! -d /run/systemd/system ] || systemctl daemon-reload
-if nft list tables 2>/dev/null | grep -q ' mesh-redirect-'; then # adopt the rules that lack stored flags, and replace old sets
+if nft list tables 2>/dev/null | grep -q ' mesh-redirect-'; then # adopt the rules that lack stored flags
     current/bin/mesh redirect-traffic -restore=upgrade || echo "Run your 'mesh redirect-traffic' commands again." >&2
 fi
 [ ! -d /run/systemd/system ] || systemctl try-restart mesh-workloads.service || true # the rules stay meanwhile

@@ -359,17 +359,14 @@ def test_an_upgrade_adopts_the_live_flags_and_adds_the_guard(host: Host, stored:
         assert nftables.installed_virtual_network("web-sidecar-proxy") == "198.18.0.0/16"
 
 
-def test_the_previous_releases_rules_get_new_sets_and_cut_no_call(host: Host, stored: Path) -> None:
+def test_rules_with_old_stored_flags_cut_no_call(host: Host, stored: Path) -> None:
     flags = "-service=web", "-proxy-uid=998", *_PORTS, "-only-uid=1000"
     script = run(host, *flags, "-ipv6=false", "-open-other-ports", "-dry-run").stdout
-    nft(host, "-f", "-", script=script.replace("typeof meta skuid", "type uid"))
+    nft(host, "-f", "-", script=script)
     given = {"proxy_outbound_port": 15001, "proxy_inbound_port": 21000, "service_port": "8080", "only_uid": ["1000"]}
     (stored / "mesh-redirect-web-sidecar-proxy").write_text(json.dumps({"given": given, "found": {"proxy_uid": "998"}}))
     before = show(host)
     run(host, "-restore=upgrade")
-    nft(host, "flush ruleset")
-    assert restore_all(host) == ["web-sidecar-proxy"]
-    assert "type uid" not in nft(host, "list ruleset")
     assert show(host) == before == boot(host)
     for _ in range(2):
         assert "-open-other-ports" in run(host, *flags).stderr

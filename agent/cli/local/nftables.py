@@ -80,14 +80,6 @@ def installed_virtual_network(proxy_id: str) -> str | None:
     return found[1] if found else None
 
 
-def has_typed_sets(proxy_id: str) -> bool:
-    """Return whether a sidecar's table has sets of PREVIOUS, which can crash an older nft.
-
-    See `mesh.capture.nftables`.
-    """
-    return bool(re.search(r"\bset \w+ \{\s+type\b", _nft("list", "table", "inet", table_name(proxy_id))))
-
-
 def script_for_kernel(redirection: Redirection, virtual_network: str) -> str:
     """Return the script of a redirection that this kernel can load."""
     lacks_fib = redirection.service_port and missing_option(FIB_OPTION)

@@ -148,8 +148,6 @@ def redirect_traffic(
         for installed_id, rules in _find_installed(proxy_id).items():
             if rules is not None and not rules.local_users:
                 _upgrade(installed_id, rules)
-            elif rules is not None and nftables.has_typed_sets(installed_id):
-                _install(rules, Flags(virtual_ip_cidr=nftables.installed_virtual_network(installed_id)))
             kept_redirections.keep_unbound(installed_id)
         kept_redirections.update_boot_unit()
         kept_redirections.start_restorer()

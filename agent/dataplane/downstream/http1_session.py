@@ -192,8 +192,8 @@ class Http1Session(Session, Caller):
     def ended(self) -> None:
         """Forward a half-close within a body, or after a verbatim request or an upgrade. Any other is a disconnect.
 
-        One after a request is not forwarded toward a sidecar of 0.4, which would take it for a disconnect. The client
-        then gets a response if its half-close follows immediately.
+        One after a request is not forwarded toward a cluster peer, whose sidecar may take it for a disconnect. The
+        client then gets a response if its half-close follows immediately.
         """
         accepted, exchange = self._accepted, self._exchange
         if self._relay is not None:

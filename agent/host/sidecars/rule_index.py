@@ -68,7 +68,7 @@ class RuleIndex:
         try:
             # Overwriting in place also works on a full disk.
             with open(with_spares(partial(os.open, self._path, os.O_WRONLY | os.O_CREAT, 0o600)), "wb") as file:
-                file.write(b" %019d\n" % self._index)  # without the space, PREVIOUS deletes the stored rules
+                file.write(b" %019d\n" % self._index)  # a repeated migration trusts the rules by the space
             refill_spares()
             self._stored = self._index
         except OSError as error:

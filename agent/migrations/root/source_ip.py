@@ -2,7 +2,7 @@
 
 Their callers have always appeared local, and a database's access rules may name those addresses. 0.7.0 to 0.9.0 mark
 each such service with an empty file in `earlier-services`, and each other one with `.later-NAME`. They add a mark only
-when they see the service, so the step first adds the missing ones. That folder stays complete for a rollback.
+when they see the service, so the step first adds the missing ones.
 """
 
 import logging
@@ -28,7 +28,7 @@ def convert_marks(files: HostFiles) -> None:
     if services:
         _create(files.state / source_ip_defaults.FOLDER.name, sorted(services))
         _LOG.info("%s defaults to local for these services: %s", SOURCE_IP, ", ".join(sorted(services)))
-    _create(marks, [*services, _FIRST_START])
+    _create(marks, [_FIRST_START])  # so that a repetition marks no later container
 
 
 def _marked(files: HostFiles, marks: Path) -> Iterator[str]:

@@ -21,7 +21,7 @@ _OF_0_5: Final = "-c 'mesh-runtime call"  # those drop-ins mount the hosts file 
 def rewrite_drop_ins(files: HostFiles) -> None:
     """Give a unit from before 0.7.0 `-source-ip=local`, and remove a mount of 0.5.0 that has no names.
 
-    Each unit also gets an explicit exception for its other ports. 0.9.0 ignores that field, and leaves them open too.
+    Each unit also gets an explicit exception for its other ports, which have been open up to 0.9.0.
     A drop-in that cannot be rewritten still works, so that must not keep the other workloads from starting.
     """
     has_changed = False

@@ -39,8 +39,8 @@ class Claim(msgspec.Struct, frozen=True, kw_only=True):
     """The value of `DISCOVERED_KEY`, such as `7002 +2222 127.0.0.1 leaving`."""
 
     port: int  # 0 if the value is missing or invalid
-    more_ports: tuple[int, ...] = ()  # of its service; an agent of PREVIOUS skips them as invalid addresses
-    former_port: int = 0  # written as `-7001`, and likewise skipped; see `PortHandover`
+    more_ports: tuple[int, ...] = ()  # of its service
+    former_port: int = 0  # written as `-7001`; see `PortHandover`
     loopbacks: tuple[str, ...] = ()  # the addresses that callers on its host may dial too
     is_leaving: bool = False  # callers still serve it, while their rules stop redirecting it
 

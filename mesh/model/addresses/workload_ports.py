@@ -35,8 +35,7 @@ class WorkloadPorts(msgspec.Struct, frozen=True, omit_defaults=True):
 
     The sidecar serves the `direct` ports, each with the services whose intentions and policies decide. `intentions`
     has the same for ports of its service. With `all`, it also serves every port that is not among the `others`.
-    Wherever no service is listed, its own decides. The `strict` ports require mTLS unless a PeerAuthentication names
-    them. `mesh.authz.shared_port` explains the remaining fields, which an agent of PREVIOUS neither sets nor reads.
+    Wherever no service is listed, its own decides. `mesh.authz.shared_port` explains the remaining fields.
     """
 
     direct: _ByPort = {}
@@ -44,7 +43,6 @@ class WorkloadPorts(msgspec.Struct, frozen=True, omit_defaults=True):
     all: bool = False
     others: tuple[_Port, ...] = ()
     intentions: _ByPort = {}
-    strict: tuple[_Port, ...] = ()
     namespace: str = ""
     account: str = ""  # the pod's identity, unless its service account is `default`
     is_service: bool = False  # a Service has the sidecar's name, and its intentions open none of the other ports
@@ -103,10 +101,8 @@ def ruling_services(proxy: Proxy) -> tuple[str, ...]:
 
 def original_service(proxy: Proxy) -> str:
     """Return the service whose rules a Canary's Service inherits, and for any other proxy its own service."""
-    own, service = workload_ports(proxy), proxy.destination_service_name
-    if own.namespace:
-        return own.originals.get(service, service)
-    return next((names[0] for names in own.intentions.values() if names), service)  # as an agent of PREVIOUS lists it
+    service = proxy.destination_service_name
+    return workload_ports(proxy).originals.get(service, service)
 
 
 def direct_port_name(number: int) -> str:

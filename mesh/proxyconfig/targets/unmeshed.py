@@ -43,7 +43,7 @@ def plaintext_endpoints(
     allowed = {"always": True, "until-ready": "healthy" not in ranks.values(), "until-meshed": not has_sidecars}
     for row in selected:
         instance = row.service
-        mark = instance.meta.get(PLAINTEXT_KEY, "until-meshed")  # a controller of PREVIOUS sets none
+        mark = instance.meta.get(PLAINTEXT_KEY, "until-meshed")  # an endpoint from an old backup has none
         is_called = is_unmeshed(instance) and allowed.get(mark) and instance.address not in meshed
         if is_called and (address := ip_address(instance.address)) and (number := port.number_on(instance)):
             yield replace(endpoint_of(row, address, 0, only_passing=only_passing), port=number)

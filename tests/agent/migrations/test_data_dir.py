@@ -48,7 +48,7 @@ async def main(folder, owner):
         "services": [service.service_id for service in state.services()],
         "ports": sorted(records.ports()),
         "runs_gateway": is_managed(state.service("wan")),
-        "trusts_inputs": RuleIndex(folder / "rule-index").is_from_this_release,
+        "trusts_inputs": RuleIndex(folder / "rule-index").is_stored,
     }}))
 trio.run(main, pathlib.Path({!r}), {!r})
 """

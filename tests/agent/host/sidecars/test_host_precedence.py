@@ -2,7 +2,6 @@
 
 import json
 import random
-import re
 from itertools import permutations
 from pathlib import Path
 
@@ -26,7 +25,6 @@ from tests.support.resources.egress_manifests import (
 )
 from tests.tools.record_release import RELEASES, run_in_release
 
-NEW_FOLDERS = r"(?<=mesh)\.rules\.|(?<=proxyconfig)\.(egress|gateways)\."  # which PREVIOUS lacks
 ROOT, WILDCARD = "istio-system", "*.pay.example"
 ADDRESSES = {ROOT: "192.0.2.1", "default": "192.0.2.2", "team-a": "192.0.2.3", "team-b": "192.0.2.4"}
 LIMIT = {"connectionPool": {"tcp": {"maxConnections": 50}}}
@@ -303,7 +301,7 @@ def was_diverted(manifests, call):
 def test_no_call_that_the_previous_release_encrypted_becomes_plaintext():
     rng = random.Random(random.getrandbits(32))
     cases = [random_manifests(rng) for _ in range(250)]
-    script = re.sub(NEW_FOLDERS, ".", Path(external_calls.__file__).read_text())
+    script = Path(external_calls.__file__).read_text()
     released = json.loads(run_in_release(RELEASES[-1], script, json.dumps(cases).encode()))
     encrypted = set()
     for manifests, before in zip(cases, released, strict=True):

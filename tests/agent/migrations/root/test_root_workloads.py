@@ -90,7 +90,6 @@ def test_the_services_that_0_9_has_marked_keep_their_local_callers(files):
     for _ in range(2):
         source_ip.convert_marks(files)
         assert local_services(files, "marked", "asleep", "rolled-back", "new", "recent") == ["marked", "asleep"]
-    assert (files.root / MARKS / "asleep").exists()  # for a rollback
 
 
 def test_all_services_of_0_6_keep_their_local_callers(files):
@@ -207,7 +206,7 @@ print(drop_in("db.service", UnitDefinition(service="db", port=5432, source_ip="c
 
 @needs_history
 def test_a_unit_of_0_9_gets_an_explicit_exception_for_its_other_ports_and_no_trust_for_localhost(files):
-    text = run_in_release(RELEASES[-1], WRITE_IN_RELEASE, b"").decode()
+    text = run_in_release("89038bac", WRITE_IN_RELEASE, b"").decode()
     path = write(files, "etc/systemd/system/db.service.d/mesh.conf", text)
     units.rewrite_drop_ins(files)
     assert path.read_text() == drop_in("db.service", UnitDefinition(service="db", port=5432, source_ip="caller"))
@@ -225,27 +224,32 @@ def test_a_current_and_an_invalid_drop_in_are_left_alone(files):
     assert [path.stat().st_ino for path in paths] == before
 
 
+def test_a_repeated_migration_treats_no_new_container_as_an_old_one(files):
+    source_ip.convert_marks(files)
+    os.utime(files.root / MARKS / ".first-start", (1, 1))
+    stopped(files, "stopped", {"mesh.service": "stopped"})
+    path = running(files, "web")
+    path.write_bytes(record := msgspec.json.encode(msgspec.json.decode(path.read_bytes(), type=Record)))
+    source_ip.convert_marks(files)
+    containers.convert_open_udp(files)
+    assert (local_services(files, "stopped", "web"), path.read_bytes()) == ([], record)
+
+
 READ_AFTER_ROLLBACK = """
-import json, msgspec, pathlib, sys
-from agent.integrations.workloads.container import Record
-from agent.integrations.workloads.earlier_services import EarlierServices
+import json, msgspec, sys
+from agent.root.container import Record
 from mesh.workloads.units import definition_in
 
-record, text, marks, own_file = json.load(sys.stdin)
-record, unit = msgspec.json.decode(record, type=Record), definition_in(text)
-earlier = EarlierServices(pathlib.Path(marks))
-earlier.adopt((), ())
-starts_earlier = earlier.includes("stopped", pathlib.Path(own_file))
-print(json.dumps([record.closes_udp, record.is_earlier_service, starts_earlier, unit.joins_registration]))
+record, text = json.load(sys.stdin)
+print(msgspec.json.encode([msgspec.json.decode(record, type=Record), definition_in(text)]).decode())
 """
 
 
 @needs_history
-def test_a_rollback_treats_no_new_workload_as_an_old_one(files):
-    source_ip.convert_marks(files)
-    own_file = stopped(files, "stopped", {"mesh.service": "stopped"})
-    record = msgspec.json.encode(msgspec.json.decode(running(files, "web").read_bytes(), type=Record)).decode()
+def test_the_previous_release_reads_a_record_and_a_drop_in_after_a_rollback(files):
+    record = msgspec.json.decode(running(files, "web").read_bytes(), type=Record)
     ports = {"more_ports": (81,), "closes_other_ports": True, "open_ports": (22,), "port_callers": {90: ("web",)}}
-    text = drop_in("api.service", UnitDefinition(service="api", port=80, source_ip="caller", **ports))
-    given = json.dumps([record, text, str(files.root / MARKS), str(own_file)]).encode()
-    assert json.loads(run_in_release(RELEASES[-1], READ_AFTER_ROLLBACK, given)) == [True, False, False, True]
+    unit = UnitDefinition(service="api", port=80, source_ip="caller", **ports)
+    given = json.dumps([msgspec.json.encode(record).decode(), drop_in("api.service", unit)]).encode()
+    read = run_in_release(RELEASES[-1], READ_AFTER_ROLLBACK, given)
+    assert msgspec.json.decode(read, type=tuple[Record, UnitDefinition]) == (record, unit)
