@@ -513,7 +513,7 @@ def _stop_workloads(host: Shell) -> None:
 def _notify(server: Shell, host: Shell) -> None:
     host.require(f"mesh service add pay -port {PAY_PORT} -check / -yes")
     server.require(f"mkdir {SAVED} && mesh check -schedule -notify-command 'cat >>{MESSAGES}'")
-    for problem in ("failure: ...pay...", "failure: ...cache...", "warning: ...quotes..."):
+    for problem in ("failure: ...pay...", "failure: ...cache...", "warning: ...rates..."):
         expect(server, f"mesh check -notify && cat {MESSAGES}", problem)
 
 
