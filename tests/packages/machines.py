@@ -5,17 +5,19 @@ To try the packages by hand, `python -m tests.packages.machines dist server1 hos
 They can run units and containers, so they need `.ci/install compose_root`.
 """
 
+import atexit
 import os
 import shlex
+import shutil
 import signal
 import subprocess
 import sys
 import sysconfig
 import tempfile
 import time
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Collection, Iterator, Sequence
 from contextlib import ExitStack, contextmanager
-from functools import partial
+from functools import cache, partial
 from pathlib import Path
 
 from tests.packages.journal import KILLED, Journal
@@ -30,7 +32,8 @@ WORKLOADS_ROOT = DEBIAN_ROOT.with_name("workloads-root")  # from `.ci/install wo
 COMPOSE_ROOT = DEBIAN_ROOT.with_name("compose-root")  # likewise
 SMOKE_ROOT = DEBIAN_ROOT.with_name("smoke-root")  # likewise
 NEWEST_DOCKER = DEBIAN_ROOT.with_name("newest-docker")  # likewise; DOCKER=newest lays it over COMPOSE_ROOT
-DEADLINE_S = 600.0
+DEADLINE_S = 600.0  # for a command or a boot
+WAIT_S = 60.0  # for a condition, unless a test gives a reason for more
 DATA_DISK = "/mnt/data"
 _ENVIRONMENT = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin", "HOME=/root", "LANG=C.UTF-8")
 _CGROUPS = Path("/sys/fs/cgroup")
@@ -51,6 +54,11 @@ until setpriv --pdeathsig=TERM "$@"; do
     ip netns exec "$network" nft flush ruleset
     [ ! -p "$power" ] || read -r _ <"$power"
 done
+"""
+# The arguments are the lower layer, the work folder and the deb.
+_INSTALL = """mount -t overlay overlay -o "lowerdir=$1,upperdir=$2/upper,workdir=$2/work,volatile" "$2/root"
+mount --rbind /dev "$2/root/dev"
+dpkg --root="$2/root" --log=/dev/null --install "$3"
 """
 
 
@@ -137,9 +145,9 @@ class Machine:
         assert status == 0, f"{self.name}$ {command}\n{output}\n{self.run('journalctl -u mesh -n 30')[1]}"
         return output
 
-    def eventually(self, command: str, expected: str = "") -> str:
+    def eventually(self, command: str, expected: str = "", *, timeout_s: float = WAIT_S) -> str:
         """Repeat a command until it succeeds and its output contains `expected`."""
-        deadline = time.monotonic() + DEADLINE_S / 2
+        deadline = time.monotonic() + timeout_s
         while (result := self.run(command))[0] or expected not in result[1]:
             assert time.monotonic() < deadline, f"{self.name}$ {command}\n{result[1]}"
             time.sleep(0.5)
@@ -183,6 +191,26 @@ def _layers(root: Path) -> str:
     return f"{NEWEST_DOCKER}:" * is_newest + str(root.resolve())
 
 
+def lasting_folder(prefix: str) -> Path:
+    """Create a folder that is removed when this process ends."""
+    folder = Path(tempfile.mkdtemp(prefix=prefix))
+    folder.chmod(0o755)  # apt reads as its own user
+    atexit.register(shutil.rmtree, folder)
+    return folder
+
+
+@cache
+def _installed_layers(root: Path, packages: Path) -> str:
+    """Return the layers of a root with the deb installed. All hosts of this process share them."""
+    work = lasting_folder("mesh-layer-")
+    for part in ("upper", "work", "root"):
+        (work / part).mkdir()
+    (deb,) = packages.glob("mesh_*.deb")
+    command = ["unshare", "--mount", "--net", "sh", "-ec", _INSTALL, "sh", _layers(root), work, deb]
+    subprocess.run(command, stdin=subprocess.DEVNULL, check=True, timeout=DEADLINE_S)
+    return f"{work}/upper:{_layers(root)}"
+
+
 def _create_data_disk(work: Path) -> list[str]:
     """Create a small filesystem for Mesh's data directories, and return nspawn's options that mount it."""
     disk, folders = work / "disk", ("mesh", "mesh-workloads")
@@ -193,7 +221,10 @@ def _create_data_disk(work: Path) -> list[str]:
 
 
 @contextmanager
-def _booted(name: str, network: namespaces.Host, packages: Path, root: Path, has_data_disk: bool) -> Iterator[Machine]:
+def _booted(
+    name: str, network: namespaces.Host, packages: Path, root: Path, *, has_data_disk: bool, has_mesh: bool
+) -> Iterator[Machine]:
+    layers = _installed_layers(root, packages.resolve()) if has_mesh else _layers(root)
     with tempfile.TemporaryDirectory(prefix="mesh-host-") as folder, _own_cgroups(Path(folder).name) as groups:
         work = Path(folder)
         for part in ("upper/etc", "work", "root", "docker", "containers"):
@@ -202,7 +233,7 @@ def _booted(name: str, network: namespaces.Host, packages: Path, root: Path, has
         join = "".join(f"echo $$ >{shlex.quote(str(group))}/cgroup.procs; " for group in groups)
         command = [
             *("setpriv", "--pdeathsig=TERM", "unshare", "--mount", "sh", "-ec", join + _BOOT, "sh"),
-            *(_layers(root), work, network.namespace, "systemd-nspawn", "--boot", f"--directory={work}/root"),
+            *(layers, work, network.namespace, "systemd-nspawn", "--boot", f"--directory={work}/root"),
             *(f"--machine={work.name.replace('_', '0')}", "--register=no", "--keep-unit", "--console=read-only"),
             *("--link-journal=no", "--resolv-conf=off", "--timezone=off", f"--bind-ro={packages.resolve()}:/packages"),
             f"--network-namespace-path=/run/netns/{network.namespace}",
@@ -241,13 +272,23 @@ def _save_journal(machine: Machine) -> None:
 
 @contextmanager
 def machines(
-    names: Sequence[str], packages: Path, root: Path = DEBIAN_ROOT, *, has_data_disk: bool = False
+    names: Sequence[str],
+    packages: Path,
+    root: Path = DEBIAN_ROOT,
+    *,
+    has_data_disk: bool = False,
+    with_mesh: Collection[str] = (),
 ) -> Iterator[dict[str, Machine]]:
-    """Boot a host for each name, at 10.78.0.1 and upwards. A data disk is mounted at DATA_DISK, for a test to fill."""
+    """Boot a host for each name, at 10.78.0.1 and upwards. Those `with_mesh` have the deb installed already.
+
+    A data disk is mounted at DATA_DISK, for a test to fill.
+    """
     with namespaces.hosts(len(names)) as networks, ExitStack() as stack:
         booted = [
-            stack.enter_context(_booted(*pair, packages, root, has_data_disk))
-            for pair in zip(names, networks, strict=True)
+            stack.enter_context(
+                _booted(name, network, packages, root, has_data_disk=has_data_disk, has_mesh=name in with_mesh)
+            )
+            for name, network in zip(names, networks, strict=True)
         ]
         for machine in booted:
             machine.eventually("systemctl is-active multi-user.target")

@@ -15,13 +15,22 @@ import signal
 import subprocess
 import sys
 import sysconfig
-import tempfile
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
+from functools import cache
 from pathlib import Path
 
 from agent.upgrade.change import RELEASE
-from tests.packages.machines import DEPENDENCIES, PYTHON, ROOT, SOURCES, WORKLOADS_ROOT, Machine, machines
+from tests.packages.machines import (
+    DEPENDENCIES,
+    PYTHON,
+    ROOT,
+    SOURCES,
+    WORKLOADS_ROOT,
+    Machine,
+    lasting_folder,
+    machines,
+)
 from tests.tools.record_release import RELEASES, checkout
 
 INSTALL = "dpkg --install /packages/mesh_*.deb"  # also an upgrade, to the same version
@@ -101,14 +110,23 @@ def _build_from_sources(folder: Path, root: Path = ROOT, on_hosts: str = SOURCES
     subprocess.run(build, env=environment, check=True)
 
 
+@cache
+def _deb_folder(commit: str = "") -> Path:
+    """Return a folder with the deb that runs the sources of a release, or else this checkout."""
+    folder = lasting_folder("mesh-packages-")
+    if commit:
+        _build_from_sources(folder, checkout(commit), "/opt/released")
+    else:
+        _build_from_sources(folder)
+    return folder
+
+
 def install_release(machine: Machine, commit: str) -> None:
     """Install a deb that runs a release's sources, with that release's scripts and units."""
     folder = Path(f"/proc/{machine.init_pid}/root/opt/released")
     shutil.rmtree(folder, ignore_errors=True)
-    shutil.copytree(checkout(commit), folder, symlinks=True)
-    with tempfile.TemporaryDirectory() as built:
-        _build_from_sources(Path(built), checkout(commit), "/opt/released")
-        shutil.copy(*Path(built).glob("*.deb"), folder)
+    shutil.copytree(checkout(commit), folder, symlinks=True, ignore=shutil.ignore_patterns("docs", "tests"))
+    shutil.copy(*_deb_folder(commit).glob("*.deb"), folder)
     machine.require("dpkg --install /opt/released/*.deb")
 
 
@@ -117,14 +135,12 @@ def installed_hosts(
     *names: str, release: str = "", root: Path = WORKLOADS_ROOT, without_mesh: Sequence[str] = ()
 ) -> Iterator[Sequence[Machine]]:
     """Do as `workload_hosts`, but form no cluster."""
-    with tempfile.TemporaryDirectory(prefix="mesh-packages-") as folder:
-        Path(folder).chmod(0o755)
-        if not (dist := os.environ.get("MESH_PACKAGES")):
-            _build_from_sources(Path(folder))
-        with machines((*names, *without_mesh), Path(dist or folder), root) as started:
-            for machine in (started[name] for name in names):
-                install_release(machine, release) if release else machine.require(INSTALL)
-            yield tuple(started.values())
+    packages = Path(os.environ.get("MESH_PACKAGES") or _deb_folder())
+    with machines((*names, *without_mesh), packages, root, with_mesh=() if release else names) as started:
+        if release:
+            for name in names:
+                install_release(started[name], release)
+        yield tuple(started.values())
 
 
 @contextmanager
