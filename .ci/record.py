@@ -19,7 +19,7 @@ from pathlib import Path
 
 sys.path.extend((".ci", "tests/tools"))  # `.ci/run` starts this in the checkout
 
-from job_inputs import RESULTS_PAGE, SAVED_RESULTS, Files
+from job_inputs import RESULTS_PAGE, SAVED_RESULTS, SIMULATIONS, Files
 from results_page import page
 from resume import PART_VARIABLE, Progress
 
@@ -27,9 +27,12 @@ RESULTS = Path(".results")
 # A line for each run of a job. The key is the hash of the job's inputs, and the log is that of a failure.
 RECORD = RESULTS / "jobs.tsv"
 COLUMNS = ("key", "job", "result", "seconds", "log", "seed", "size", "commit", "arguments", "build", "version")
-SAVED_COLUMNS = ("job", "size", "seconds", "result", "build", "commit", "seed", "version")
+SAVED_COLUMNS = ("job", "size", "seconds", "result", "build", "commit", "seed", "version", "key")
 UNCOUNTED = "-"  # the key of a result that does not count
-WAITING_JOBS_MAX = 2  # each has one cluster at a time
+CORES = len(os.sched_getaffinity(0))
+ALONE = "timing"  # its tests need an idle machine
+# Linux may divide the CPU between sessions first, so a background job also gets a session with the lowest priority.
+IN_BACKGROUND = ("setsid", "nice", "-n19", "sh", "-c", 'echo 19 >/proc/self/autogroup; exec "$@"', "sh")
 POLL_S = 0.1
 TEARDOWN_S = 120.0  # for the fixtures of an interrupted job
 LOG_LINES = 30
@@ -83,18 +86,22 @@ class Job:
         self.key = files.key(name, os.environ) if files else UNCOUNTED
         self.progress = Progress(RESULTS.absolute() / "progress" / f"{name}-{self.key}")
         self.process: subprocess.Popen | None = None
+        self.is_background = False
         self._part, self._is_timed, self._began_s, self._part_s = None, False, 0.0, 0
 
     def runs(self) -> list[dict[str, str]]:
-        return [row for row in _rows() if (row["job"], row["key"]) == (self.name, self.key)]
+        """Return the runs with these inputs. A simulation's result depends on no machine, so a saved one counts."""
+        saved = _saved().values() if self.name in SIMULATIONS else ()
+        own = [row for row in _rows() if (row["job"], row["key"]) == (self.name, self.key)]
+        return own or [row | {"log": ""} for row in saved if (row["job"], row["key"]) == (self.name, self.key)]
 
     def has_passed(self) -> bool:
         """Return whether the latest run with these inputs has passed."""
         return [row["result"] for row in self.runs()[-1:]] == ["passed"] and not self.progress.failures()
 
-    def start(self, command: str, *, has_log: bool) -> None:
+    def start(self, command: str, *, has_log: bool, is_background: bool = False) -> None:
         """Start `.ci/run COMMAND JOB`. A pipe for its output would stay open for as long as any of its daemons runs."""
-        self._is_timed = command != "prepare"
+        self._is_timed, self.is_background = command != "prepare", is_background
         environment = {name: value for name, value in os.environ.items() if name != PART_VARIABLE}
         if self._files:
             self._part = self.progress.begin_part(self._files.stamp(self.name))
@@ -102,7 +109,7 @@ class Job:
             if self._is_timed and self.progress.has_results():
                 print(f"{self.name} resumes after {self.progress.seconds()} s.", file=sys.stderr)
         self._began_s, self._part_s = time.monotonic(), 0
-        words = [".ci/run", command, self.name, *self._arguments]
+        words = [*IN_BACKGROUND * is_background, ".ci/run", command, self.name, *self._arguments]
         if has_log:
             with self.progress.log.open("a") as log:
                 self.process = subprocess.Popen(words, env=environment, stdout=log, stderr=log)
@@ -169,17 +176,19 @@ def _next_to_end(running: Sequence[Job]) -> Job:
 
 
 def _stop(running: Sequence[Job]) -> None:
-    def signal_all(number: int) -> None:
-        for job in running:
+    def signal_all(jobs: Iterable[Job], number: int) -> None:
+        for job in jobs:
             if not job.has_ended():
                 _signal_descendants(job.process.pid, number)
 
-    if _signals[0] == signal.SIGTERM:  # a terminal sends SIGINT to all of them
-        signal_all(signal.SIGTERM)
+    if _signals[0] == signal.SIGTERM:
+        signal_all(running, signal.SIGTERM)
+    else:  # a terminal has sent SIGINT to all jobs in its session
+        signal_all((job for job in running if job.is_background), signal.SIGINT)
     deadline_s = time.monotonic() + TEARDOWN_S
     while time.monotonic() < deadline_s and not all(job.has_ended() for job in running):
         time.sleep(POLL_S)
-    signal_all(signal.SIGKILL)
+    signal_all(running, signal.SIGKILL)
     sys.exit(128 + _signals[0])
 
 
@@ -188,13 +197,23 @@ class Run:
 
     def __init__(self, *, prints_output: bool) -> None:
         self._prints_output, self._began_s = prints_output, time.monotonic()
+        pairs = (word.split("=") for word in _words(".ci/run", "loads"))
+        self._loads = {name: float(cores) for name, cores in pairs}
+
+    def _load(self, job: Job) -> float:
+        return min(self._loads.get(job.name, CORES), CORES)
+
+    def _has_room(self, job: Job, running: Sequence[Job]) -> bool:
+        if not self._load(job):
+            return not any(other.is_background for other in running)
+        return sum(map(self._load, (job, *running))) <= CORES
 
     def _start(self, job: Job, command: str, title: str) -> None:
         if _signals:
             _stop([])
         minutes, seconds = divmod(int(time.monotonic() - self._began_s), 60)
         print(f"== {minutes} min {seconds} s: {title} (output in {os.path.relpath(job.progress.log)})")
-        job.start(command, has_log=True)
+        job.start(command, has_log=True, is_background=command != "prepare" and not self._load(job))
 
     def prepare(self, job: Job) -> bool:
         """Install and build what a job needs, and return whether that has worked. Its duration is not the job's."""
@@ -204,13 +223,15 @@ class Run:
             return False
         return True
 
-    def run(self, jobs: Iterable[Job], command: str, concurrency: int = 1) -> None:
-        """Run jobs in their order. Start no further one after the files of one have changed."""
+    def run(self, jobs: Iterable[Job], command: str) -> None:
+        """Start each job as soon as the cores have room for it, and none after the files of one have changed."""
         queue, running, has_changed = list(jobs), [], False
         while queue or running:
-            while queue and len(running) < concurrency:
-                running.append(queue.pop(0))
-                self._start(running[-1], command, running[-1].name)
+            for job in tuple(queue):
+                if self._has_room(job, running):
+                    queue.remove(job)
+                    running.append(job)
+                    self._start(job, command, job.name)
             running.remove(job := _next_to_end(running))
             job.finish(prints_output=self._prints_output)
             if job.key == UNCOUNTED:
@@ -257,7 +278,7 @@ def _save() -> int:
     rows = [row for (job, _), row in sorted(saved.items()) if job in known]
     lines = (SAVED_COLUMNS, *([row[name] for name in SAVED_COLUMNS] for row in rows))
     Path(SAVED_RESULTS).write_text("".join("\t".join(line) + "\n" for line in lines))
-    Path(RESULTS_PAGE).write_text(page(_version(), known, rows, Path("tests/expected_failures.toml").read_text()))
+    Path(RESULTS_PAGE).write_text(page(_version(), known, rows))
     print(f"Commit {SAVED_RESULTS} and {RESULTS_PAGE}.")
     return 0
 
@@ -284,12 +305,12 @@ def every_change(*steps: str) -> int:
 
 
 def run_all(*names: str) -> int:
-    """Prepare all jobs. Then run those that mostly wait, the longest first, and then each other one alone."""
+    """Prepare all jobs, and then run them, the longest first."""
     known, listed = _known_jobs(), _words(".ci/run", "list")
     if unknown := [name for name in names if name not in known]:
         print(f'There is no job "{unknown[0]}". Choose from: {" ".join(known)}', file=sys.stderr)
         return 2
-    saved, waiting_names = _saved(), _words(".ci/run", "waiting")
+    saved = _saved()
 
     def remaining_s(job: Job) -> float:
         measured = saved.get((job.name, SIZE))
@@ -297,9 +318,9 @@ def run_all(*names: str) -> int:
 
     run = Run(prints_output=False)
     jobs = [job for job in _pending(names or listed) if run.prepare(job)]
-    waiting = sorted((job for job in jobs if job.name in waiting_names), key=remaining_s, reverse=True)
-    run.run(waiting, "prepared", WAITING_JOBS_MAX)
-    run.run((job for job in jobs if job not in waiting), "prepared")
+    jobs.sort(key=remaining_s, reverse=True)
+    run.run((job for job in jobs if job.name != ALONE), "prepared")
+    run.run((job for job in jobs if job.name == ALONE), "prepared")
     return _print_status(dict.fromkeys((*listed, *names)))
 
 

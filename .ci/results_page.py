@@ -1,6 +1,5 @@
-"""Generates the manual's page of test results from the saved results and the list of expected failures."""
+"""Generates the manual's page of test results from the saved results."""
 
-import tomllib
 from collections.abc import Iterator, Mapping, Sequence
 
 Row = Mapping[str, str]
@@ -21,14 +20,14 @@ differ.
 
 At the size `small`, seeded searches run a tenth of their seeds, and the seed selects some of the costliest tests. The
 size `full` runs everything. The build applies to the jobs that install Mesh's packages or its image: `optimized` is the
-build that `make packages` gives you. The job `acceptance` always uses an uncompiled build.
+build that `make packages` gives you.
 """
 
 
-def page(version: str, jobs: Sequence[str], rows: Sequence[Row], expected_failures: str) -> str:
+def page(version: str, jobs: Sequence[str], rows: Sequence[Row]) -> str:
     """Return the page of a version. `rows` may include those of other versions."""
     own = [row for row in rows if row["version"] == version]
-    lines = (*_results(own), *_omissions(jobs, own), *_expected(tomllib.loads(expected_failures)))
+    lines = (*_results(own), *_omissions(jobs, own))
     return "\n".join((_INTRODUCTION.format(version=version), *lines)).rstrip() + "\n"
 
 
@@ -41,7 +40,7 @@ def _results(rows: Sequence[Row]) -> Iterator[str]:
         yield f"| `{row['job']}` | {' | '.join(cells)} | `{row['commit']}` |"
     passed = sum(row["result"] == "passed" for row in rows)
     total = _duration(sum(int(row["seconds"]) for row in rows))
-    yield f"\n{passed} of these {len(rows)} runs have passed. Their durations add up to {total}.\n"
+    yield f"\n{passed} of these {len(rows)} runs have passed. Their durations add up to {total}, but several run at a time.\n"
 
 
 def _omissions(jobs: Sequence[str], rows: Sequence[Row]) -> Iterator[str]:
@@ -51,24 +50,6 @@ def _omissions(jobs: Sequence[str], rows: Sequence[Row]) -> Iterator[str]:
     yield f"These jobs have no result for this release: {missing}.\n" if missing else "Every job has run.\n"
     if small_count := sum(sizes[job] == {"small"} for job in jobs):
         yield f"The full size did not run for {small_count} of the jobs above.\n"
-
-
-def _expected(listed: Mapping) -> Iterator[str]:
-    yield "## Expected failures\n"
-    if failures := listed.get("failure"):
-        yield "These tests fail, because Mesh is known to miss their bar."
-        yield "A job still passes if they fail in the expected way.\n"
-        yield "| Test | Reason |\n|---|---|"
-        yield from (f"| `{failure['test']}` | {failure['reason']} |" for failure in failures)
-        yield ""
-    if limits := listed.get("limit"):
-        yield "Mesh misses the following bars only in some runs. Their tests fail beyond the tolerated time.\n"
-        yield "| Bar | Target | Tolerated | Last measured | Reason |\n|---|---|---|---|---|"
-        for limit in limits.values():
-            times = f"{limit['bar_s']} s | {limit['tolerated_s']} s"
-            yield f"| {limit['subject']} | {times} | {limit['last_figure']} | {limit['reason']} |"
-    if not (failures or limits):
-        yield "There are none."
 
 
 def _duration(seconds: int) -> str:

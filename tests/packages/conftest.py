@@ -6,8 +6,6 @@ from pathlib import Path
 
 import pytest
 
-from tests.packages.later_versions import build_later_version
-
 
 @pytest.fixture(scope="session")
 def packages(tmp_path_factory):
@@ -16,6 +14,5 @@ def packages(tmp_path_factory):
         pytest.skip("needs root, the packages and a Debian root: run `.ci/run packages`")
     folder = tmp_path_factory.mktemp("packages")
     folder.chmod(0o755)  # apt reads as its own user
-    subprocess.run(["cp", *Path(dist).glob("mesh_*"), folder], check=True)
-    build_later_version(Path(dist), "99.0.0", folder / "next", "deb", "rpm")
+    subprocess.run(["cp", "--recursive", *Path(dist).glob("mesh_*"), Path(dist, "next"), folder], check=True)
     return folder

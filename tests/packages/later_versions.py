@@ -31,3 +31,7 @@ def build_later_version(dist: Path, version: str, folder: Path, *formats: str) -
             digest.write_text(f"of {version}")
         build = [sys.executable, ROOT / "packaging/build_packages.py", *(f"--format={name}" for name in formats)]
         subprocess.run([*build, tree, folder], check=True)
+
+
+if __name__ == "__main__":  # for `.ci/install later_packages`
+    build_later_version(Path(sys.argv[1]), "99.0.0", Path(sys.argv[1], "next"), "deb", "rpm")

@@ -2,14 +2,12 @@
 
 import json
 import os
-import shutil
 from pathlib import Path
 
 import pytest
 
 from tests.packages.machines import COMPOSE_ROOT, machines
-from tests.packages.twin.deployment import released_deb
-from tests.packages.workload_hosts import IMAGE, INSTALL_STOPPED, write
+from tests.packages.workload_hosts import IMAGE, INSTALL_STOPPED, install_release, write
 
 pytestmark = pytest.mark.turn(0, of=3)
 
@@ -46,14 +44,14 @@ def upgraded():
         pytest.skip("needs the packages, which bring their own Python: run `.ci/run packages`")
     with machines(["h1"], Path(os.environ["MESH_PACKAGES"]), COMPOSE_ROOT) as started:
         host = started["h1"]
-        shutil.copy(released_deb("fd6d0e17"), f"/proc/{host.init_pid}/root/root/released.deb")
+        install_release(host, "fd6d0e17")
         yield host, upgrade(host)
 
 
 def upgrade(host):
     """Return the containers' IDs and start times, before and after."""
     host.require(f"echo nameserver 127.0.0.1 >/etc/resolv.conf && systemctl restart docker && {IMAGE}")
-    host.require("dpkg --force-unsafe-io --install released.deb && mesh init && useradd -m ann")
+    host.require("mesh init && useradd -m ann")
     callers = "old-web,old-worker,shop-web,shop-worker"
     define(host, "data", first=page("first", allow=callers), second=page("second", allow=callers))
     define(host, "old", web=page("web", upstreams="db=data-first"), worker=page("worker"))

@@ -15,7 +15,7 @@ class Repository:
         self.root = folder / "repository"
         shutil.copytree(ROOT / ".ci", self.root / ".ci")
         shutil.copy(ROOT / ".gitignore", self.root)
-        for path in ("agent/system/built.py", "tests/expected_failures.toml", "tests/tools/job_inputs.py"):
+        for path in ("agent/system/built.py", "tests/tools/job_inputs.py"):
             (self.root / path).parent.mkdir(parents=True, exist_ok=True)
             shutil.copy(ROOT / path, self.root / path)
         (self.root / "docs/reference").mkdir(parents=True)
@@ -36,8 +36,8 @@ class Repository:
 
     def set_durations(self, **seconds: int) -> None:
         """Save a pass of an earlier release for each job."""
-        lines = ["job size seconds result build commit seed version"]
-        lines += (f"{job} small {seconds[job]} passed - - 1 0.1.0" for job in seconds)
+        lines = ["job size seconds result build commit seed version key"]
+        lines += (f"{job} small {seconds[job]} passed - - 1 0.1.0 -" for job in seconds)
         (self.root / ".ci/results.tsv").write_text("".join(f"{line}\n" for line in lines).replace(" ", "\t"))
 
     def rows(self) -> list[list[str]]:

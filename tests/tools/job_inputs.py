@@ -8,8 +8,8 @@ A job starts at its own tests, and reaches each file that a reached file imports
 
 For the first two kinds, prose is an input only if a reached file reads it or the job builds with it.
 
-The environment variables that those files read are inputs too. This runs before anything is installed, so it imports
-only the standard library.
+The environment variables that those files read are inputs too. A simulation has only the options of the tests, so that
+its hash is the same on any machine. This runs before anything is installed, so it imports only the standard library.
 """
 
 import argparse
@@ -89,7 +89,7 @@ _EXAMPLE_READER = "tests/manual/pages.py"  # names the whole manual, but only th
 _EXAMPLE = re.compile(r"<!-- setup:|```console")  # a page without these adds nothing to `all_examples`
 _DATA_READER = "tests/sim/slip_search.py"  # names the whole manual, but uses only the blocks that `_DATA_BLOCK` finds
 _DATA_BLOCK = re.compile(r"```(hcl|json|yaml)")
-_INPUT_OF_ALL = re.compile(r"\.ci/(?!README)|pyproject\.toml|packaging/(constraints|hatch_)|tests/tools/job_inputs")
+_INPUT_OF_ALL = re.compile(r"\.ci/run|pyproject\.toml|packaging/constraints|tests/tools/job_inputs")
 _TEST_FILE = re.compile(r"tests/(.*/)?test_\w+\.py$")
 _NAMES_FILES = re.compile(r".*\.py$|.*/bugs\.toml$")
 _FROM_IMPORT = re.compile(r"from ([\w.]+) import (\([^)]*|.*)")
@@ -97,7 +97,8 @@ _NAME = re.compile(r"""(?:import |-m |["'])([\w./-]+)""")
 _FOLDER = re.compile(r'(?:ROOT|parents\[(\d)\])(?: / |, |\.r?glob\()f?"([\w./-]+)')
 _RUNS_THE_AGENT = re.compile(r'"-m",\s+"agent"|agent\.cli\.main\b')  # it imports its commands by computed names
 _VARIABLE = re.compile(r"""(?:environ(?:\.get\(|\[)\s*["']|getenv\(["']|\$\{)([A-Z][A-Z0-9_]*)""")
-_OPTION_PREFIXES = ("HYPOTHESIS_", "MAKEFLAGS", "MESH_", "PYTEST_", "PYTHON", "TEST_")
+_TEST_PREFIXES = ("HYPOTHESIS_", "PYTEST_", "TEST_")
+_OPTION_PREFIXES = (*_TEST_PREFIXES, "MAKEFLAGS", "MESH_", "PYTHON")
 _NO_OPTIONS = {"GITHUB_STEP_SUMMARY", "PATH", "PWD", "SHELL"}
 
 
@@ -141,13 +142,13 @@ class Files:
 
     def key(self, job: str, environment: Mapping[str, str]) -> str:
         paths = sorted(self.inputs(job))
-        names = {name for path in paths for name in self._variables(path)} - _NO_OPTIONS
-        options = sorted(
-            (name, value) for name, value in environment.items() if name in names or name.startswith(_OPTION_PREFIXES)
-        )
-        return hashlib.sha256(repr((options, [(path, self._digests[path]) for path in paths])).encode()).hexdigest()[
-            :16
-        ]
+        if job in SIMULATIONS:
+            names, prefixes = set(), _TEST_PREFIXES
+        else:
+            names, prefixes = {name for path in paths for name in self._variables(path)} - _NO_OPTIONS, _OPTION_PREFIXES
+        options = sorted(item for item in environment.items() if item[0] in names or item[0].startswith(prefixes))
+        digests = [(path, self._digests[path]) for path in paths]
+        return hashlib.sha256(repr((options, digests)).encode()).hexdigest()[:16]
 
     def stamp(self, job: str) -> str:
         """Return a hash of the times at which the job's files were last written."""

@@ -2,6 +2,7 @@
 
 import os
 import re
+import shutil
 import subprocess
 import sys
 import tarfile
@@ -22,7 +23,7 @@ job_chaos-mutants() { needs; echo "night-$(sized 50)" >>../started; }
 part_d() { echo "d$TEST_SEED" >>../started; echo "1 passed"; }
 steps=(a b d)
 """
-# Each job notes its start and its end. `long` runs until the two other waiting jobs have ended.
+# Each job notes its start and its end. `long` runs until `short` has ended, and `search` until `busy` has.
 WAITING_JOBS = """
 play() {
     needs "$1"
@@ -30,13 +31,15 @@ play() {
     timeout 60 sh -c "until $2; do sleep 0.05; done"
     echo "-$1" >>../started
 }
-job_computing() { play computing true; }
+job_busy() { play busy true; }
+job_search() { nice >../nice; play search 'grep -qe -busy ../started'; }
 job_long() { play long 'grep -qe -short ../started'; }
 job_medium() { play medium 'grep -q +long ../started'; }
 job_short() { play short true; }
 job_timing() { play timing true; }
-waiting() { echo short medium long; }
+loads() { echo short="$HALF" medium="$HALF" long="$HALF" search=0; }
 """
+SEARCH = "job_soak() { needs; echo soak >>../started; }\njob_other() { needs; echo other >>../started; }"
 FAILS = "echo the reason; false"
 FLAKY = """
 import os, pathlib, subprocess
@@ -138,13 +141,34 @@ def test_nothing_has_passed_if_the_inputs_cannot_be_read(ci):
     assert ci.run("all", PYTHON="false") == ci.run("status", PYTHON="false") == (1, [])
 
 
-def test_waiting_jobs_run_two_at_a_time_with_the_longest_first_and_the_others_alone(tmp_path):
+def test_jobs_run_together_while_their_loads_fit_the_cores_and_timing_runs_alone(tmp_path):
     ci = Repository(tmp_path, WAITING_JOBS)
-    ci.set_durations(short=1, medium=20, long=300, computing=4000)
-    status, events = ci.run("all")
+    ci.set_durations(short=1, busy=10, medium=20, long=300, search=5, timing=4000)
+    status, events = ci.run("all", HALF=str(len(os.sched_getaffinity(0)) / 2))
     assert status == 0
+    assert events[-3:] == ["-search", "+timing", "-timing"]
+    assert (tmp_path / "nice").read_text() == "19\n"
+    events = [event for event in events if event[1:] not in ("search", "timing")]
     assert set(events[:2]) == {"+long", "+medium"}
-    assert events[2:] == ["-medium", "+short", "-short", "-long", "+computing", "-computing", "+timing", "-timing"]
+    assert events[2:] == ["-medium", "+short", "-short", "-long", "+busy", "-busy"]
+
+
+def test_an_interrupt_ends_a_background_job(tmp_path):
+    job = """job_search() { needs; echo $$ >../started; kill -INT $PPID; sleep 600; }\nloads() { echo search=0; }"""
+    status, (process,) = Repository(tmp_path, job).run("all")
+    assert status == 130
+    assert not is_alive(int(process))
+
+
+def test_only_a_search_keeps_its_saved_pass_on_another_machine(tmp_path):
+    ci = Repository(tmp_path, SEARCH)
+    (ci.root / "tests/tools/soak.py").touch()
+    assert ci.run("all")[0] == ci.run("status", "--save")[0] == 0
+    shutil.rmtree(ci.root / ".results")
+    assert ci.run("all", MESH_COMPILE="0", PYTHONUNBUFFERED="1") == (0, ["other"])
+    assert "soak" in ci.run("all", TEST_SEED="2")[1]
+    (ci.root / "tests/tools/soak.py").write_text("# changed")
+    assert "soak" in ci.run("all")[1]
 
 
 def test_all_installs_for_every_job_before_the_first_starts_and_not_again(ci, tmp_path):

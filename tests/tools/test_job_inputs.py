@@ -82,7 +82,8 @@ def test_an_edit_a_new_mode_and_a_removal_void_only_the_jobs_that_use_the_file(s
 @pytest.mark.parametrize(
     ("name", "users"),
     [
-        *((name, JOBS) for name in ("TEST_SEED", "TEST_SIZE", "PYTEST_ADDOPTS", "MESH_OPTIMIZE")),
+        *((name, JOBS) for name in ("TEST_SEED", "TEST_SIZE", "PYTEST_ADDOPTS")),
+        ("MESH_OPTIMIZE", JOBS - {"soak"}),
         ("ROUNDS", {"e2e", "envoy", "unlisted"}),
         ("SSH_TTY", set()),
     ],

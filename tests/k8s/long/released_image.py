@@ -19,10 +19,10 @@ def build(archive: Path) -> None:
     assert "localhost/mesh:dev" in builder.read_text()
     builder.write_text(builder.read_text().replace("localhost/mesh:dev", f"localhost/mesh:{COMMIT}"))
     tools = ROOT / ".tools"  # `.ci/install released_images` has installed the toolchain
-    path = f"{tools}/released-toolchain/bin:{tools}/bin:{os.environ['PATH']}"
+    path = f"{tools}/toolchain/bin:{tools}/bin:{os.environ['PATH']}"
     variables = {**os.environ, "PATH": path, "MESH_COMPILE": "0", "MESH_VERSION": PREVIOUS.name}
     run = partial(subprocess.run, cwd=sources, env=variables, stdout=sys.stderr, check=True)
-    run([tools / "released-toolchain/bin/python", "packaging/build_tree.py", "dist/tree"])
+    run([tools / "toolchain/bin/python", "packaging/build_tree.py", "dist/tree"])
     run([sys.executable, builder, archive])
 
 

@@ -2,15 +2,14 @@
 
 import json
 import os
-import shutil
 from pathlib import Path
 
 import pytest
 
 from mesh.model.host_workloads import UNIT_ADDRESS
 from tests.packages.machines import COMPOSE_ROOT, machines
-from tests.packages.twin.deployment import IMAGE, released_deb
-from tests.packages.workload_hosts import INSTALL_STOPPED, write, write_unit
+from tests.packages.twin.deployment import IMAGE
+from tests.packages.workload_hosts import INSTALL_STOPPED, install_release, write, write_unit
 
 pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
 
@@ -41,8 +40,8 @@ def wait_for_report(host, pattern):
 def host():
     with machines(("host1",), Path(os.environ["MESH_PACKAGES"]), COMPOSE_ROOT) as hosts:
         (only,) = hosts.values()
-        shutil.copy(released_deb("fd6d0e17"), only.path("/root/mesh.deb"))
-        only.require(f"echo nameserver 127.0.0.1 >/etc/resolv.conf && dpkg --install mesh.deb && {IMAGE}")
+        install_release(only, "fd6d0e17")
+        only.require(f"echo nameserver 127.0.0.1 >/etc/resolv.conf && {IMAGE}")
         only.require(f"mesh init -address {only.address} && mesh intention create job '*'")
         database = {"image": "programs", "volumes": ["/usr:/usr:ro"], "command": REDIS, "expose": [6379]}
         write(only, "compose.yaml", json.dumps({"name": "shop", "services": {"db": database}}))
