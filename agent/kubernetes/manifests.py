@@ -12,7 +12,6 @@ from msgspec.structs import replace
 
 from agent.common.definitions.resources import parsed_documents
 from agent.common.parsing.pem_files import read_certificates
-from agent.kubernetes.upgrade.previous import previous_config
 from mesh.errors import ConfigError
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.injection.pod import Injector
@@ -63,8 +62,7 @@ def load_injector(namespace: str, image: str, ca_file: Path | None, url: str) ->
 def _installed_settings(namespace: str) -> tuple[ControllerConfig, str]:
     files, record = _config_map(namespace, "mesh-controller"), _config_map(namespace, RECORD)
     try:
-        of_previous = None if CONFIG_FILE in files else previous_config(record, files)  # the chart of PREVIOUS
-        return of_previous or msgspec.yaml.decode(files[CONFIG_FILE], type=ControllerConfig), (record | files)[CA_KEY]
+        return msgspec.yaml.decode(files[CONFIG_FILE], type=ControllerConfig), (record | files)[CA_KEY]
     except (KeyError, msgspec.DecodeError) as error:
         raise ConfigError(f"cannot read the chart's settings in {namespace}: {error}. {_ADVICE}") from error
 

@@ -3,7 +3,8 @@
 | Module | Purpose |
 |---|---|
 | `listing` | Builds the list from a state and the members. A new source of changes goes in its `_SOURCES`. |
-| `defaults`, `limits`, `balancing`, `inheritance`, `selection`, `last_resorts`, `workloads`, `members` | The sources |
+| `change` | One entry of the list |
+| `members` | Finds the members, and lists those that are too old |
 | `stored_state` | Reads the state from a backup, or from a stopped server's folder |
 | `gate`, `joining`, `outcome` | Keep the first server from running while the list is neither empty nor accepted |
 

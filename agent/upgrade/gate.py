@@ -4,15 +4,13 @@ The packages and the chart check before they stop the running agent. This check 
 precedes all migrations, so the earlier version can be started again.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from pathlib import Path
-
-from msgspec.structs import replace
 
 from agent.common.config import AgentConfig
 from agent.upgrade.change import RELEASE, Change, format_changes, format_names, in_order
 from agent.upgrade.listing import has_begun, list_changes
-from agent.upgrade.members import Members, is_open, request_members
+from agent.upgrade.members import Members, members_after_join, request_members
 from agent.upgrade.outcome import FINAL, Outcome, record_outcome
 from agent.upgrade.stored_state import state_in_folder
 from mesh.agent_levels import PREVIOUS
@@ -36,7 +34,7 @@ async def check_before_start(config: AgentConfig, outcome: Outcome | None) -> bo
         raise ConfigError(str(error)) from error
     if not store.cluster_id:
         return False
-    members = replace(await request_members(config), is_open=is_open(store, config))
+    members = await request_members(config)
     if not has_begun(store, members):
         changes = list_changes(store, members, config.datacenter)
         unchecked = _unchecked_members(store, members, config.node_name)
@@ -46,13 +44,9 @@ async def check_before_start(config: AgentConfig, outcome: Outcome | None) -> bo
     return True
 
 
-def check_joined_cluster(store: Store, lan: Iterable[Member], wan: Iterable[Member], config: AgentConfig) -> None:
+async def check_joined_cluster(store: Store, lan: Sequence[Member], wan: Sequence[Member], config: AgentConfig) -> None:
     """Raise ConfigError with the list of changes, unless that is empty or another server has begun the upgrade."""
-    members = Members(
-        lan={member.name: member.tags for member in lan if member.status != "left"},
-        wan={member.name: member.tags for member in wan if member.status != "left"},
-        is_open=is_open(store, config),
-    )
+    members = await members_after_join(config, lan, wan)
     if not has_begun(store, members):
         _require_none(list_changes(store, members, config.datacenter), "This server has left. Use another server")
     record_outcome(Path(config.data_dir), FINAL)

@@ -21,7 +21,7 @@ async def check_after_join(server: ServerCluster, config: AgentConfig) -> None:
         if is_member and status.applied_index >= status.configuration_index and server.store.cluster_id:
             from agent.upgrade.gate import check_joined_cluster  # no other server needs the analysis at its start
 
-            check_joined_cluster(
+            await check_joined_cluster(
                 server.store, server.members(), server.wan.gossip.members() if server.wan else (), config
             )
             return

@@ -1,4 +1,4 @@
-"""The members that an upgrade would leave behind, and the members as a stopped server finds them."""
+"""The members that an upgrade would leave behind, and the members as a stopped or new server finds them."""
 
 import os
 from collections.abc import Iterator, Mapping, Sequence
@@ -18,13 +18,12 @@ from agent.upgrade.change import Change, format_names
 from mesh.agent_levels import PREVIOUS
 from mesh.errors import ProtocolError, Unreachable
 from mesh.gossip.keyring import NONCE_BYTES, Keyring
-from mesh.gossip.members import STATUS_NUMBERS
+from mesh.gossip.members import STATUS_NUMBERS, Member
 from mesh.gossip.messages import NodeState
 from mesh.gossip.serf_messages import decode_tags
 from mesh.gossip.stream import PushPull, StreamDecoder, encode_stream
-from mesh.state.store import Store
 
-_PEERS_MAX: Final = 8  # that a stopped server calls, concurrently
+_PEERS_MAX: Final = 8  # that a server calls, concurrently
 _EXCHANGE_TIMEOUT_S: Final = 3.0
 _INSTALL_FIRST: Final = f"install {PREVIOUS.name} there first"
 
@@ -36,7 +35,6 @@ class Members(msgspec.Struct, frozen=True, kw_only=True):
 
     lan: TagsByName = {}
     wan: TagsByName = {}
-    is_open: bool = False  # they joined without a gossip key or a join token
 
     @property
     def has_upgraded_server(self) -> bool:
@@ -75,16 +73,22 @@ def older_members(members: Members, datacenter: str) -> Iterator[Change]:
 
 async def request_members(config: AgentConfig) -> Members:
     """Request the members from the peers of a stopped server's last run, without joining them."""
-    return Members(lan=await _pool(config, "local"), wan=await _pool(config, "remote"))
+    lan, wan = [await _pool(config, pool, saved_peers(config.data_dir, pool)) for pool in ("local", "remote")]
+    return Members(lan=lan, wan=wan)
 
 
-def is_open(store: Store, config: AgentConfig) -> bool:
-    """Return whether any host can join this server's cluster, and the upgrade would end that."""
-    has_key = KeyringFile(config.keyring_folder, "local", config.gossip_key).keys
-    return not (has_key or store.agent_tls.required or config.tls_internal_rpc.verify_incoming or config.open_admission)
+async def members_after_join(config: AgentConfig, lan: Sequence[Member], wan: Sequence[Member]) -> Members:
+    """Return the members that a new server knows, and those that it has rejected, which only older peers report."""
+
+    async def complete(pool: str, known: Sequence[Member]) -> TagsByName:
+        older = [(peer.address, peer.port) for peer in known if peer.status == "alive" and not is_upgraded(peer.tags)]
+        own = {member.name: member.tags for member in known if member.status != "left"}
+        return {**await _pool(config, pool, older), **own}
+
+    return Members(lan=await complete("local", lan), wan=await complete("remote", wan))
 
 
-async def _pool(config: AgentConfig, pool: str) -> TagsByName:
+async def _pool(config: AgentConfig, pool: str, peers: Sequence[tuple[str, int]]) -> TagsByName:
     gossip = config.gossip_lan if pool == "local" else config.gossip_wan
     keys = KeyringFile(config.keyring_folder, pool, config.gossip_key).keys
     keyring = Keyring(keys, partial(os.urandom, NONCE_BYTES)) if keys else None
@@ -104,7 +108,7 @@ async def _pool(config: AgentConfig, pool: str) -> TagsByName:
                 nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:
-        for address in saved_peers(config.data_dir, pool)[:_PEERS_MAX]:
+        for address in peers[:_PEERS_MAX]:
             nursery.start_soon(call, address)
     return found
 

@@ -143,15 +143,15 @@ class NodeTestConfig(Section, frozen=True, kw_only=True):
 
 
 class UpgradeConfig(Section, frozen=True, kw_only=True):
-    """The inputs of the check before an upgrade. `controller` and `ingress_class` are as the new chart renders them.
+    """The inputs of the check before an upgrade. `controller` is as the new chart renders it.
 
     `http_port` is that of the servers' agents, or without `has_servers` that of the controllers'.
     """
 
+    chart_release: str  # its major and minor version
     controller: ControllerConfig
     has_servers: bool
     http_port: int = 8500
-    ingress_class: Json = {}
 
 
 class HookConfig(Section, frozen=True, kw_only=True):

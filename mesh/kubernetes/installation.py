@@ -7,7 +7,6 @@ from mesh.kubernetes.objects import Object
 
 RECORD: Final = "mesh-installation"  # a ConfigMap in Mesh's namespace
 CA_KEY: Final = "ca.crt"
-CHECKED_KEY: Final = "checked-upgrade"  # the release to which an upgrade has passed its check, or "" if none ran
 CONFIG_FILE: Final = "config.yaml"  # in the ConfigMap mesh-controller
 # Helm and Argo CD delete an object that the chart no longer renders, unless the live object has these annotations.
 KEEP: Final = {

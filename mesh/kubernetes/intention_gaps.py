@@ -35,7 +35,7 @@ class PodGroup(msgspec.Struct, frozen=True, kw_only=True, order=True):
 
     @property
     def by_account(self) -> str:
-        """The identity of the pods. A controller of PREVIOUS may have given them another one."""
+        """The name of the pods' service account. That is their identity, unless they are a gateway's."""
         return account_identity(self.account, self.namespace)
 
     def account_fix(self, identity: str) -> str:

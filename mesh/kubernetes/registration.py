@@ -87,7 +87,7 @@ def _ports(service: WorkloadService) -> list[dict[str, object]]:
 
 def _indirect_ports(workload: Workload, service: WorkloadService) -> list[int]:
     """Return the service's target ports at which a call to the pod's own IP belongs to another service."""
-    owners = {port: names[0] for port, names in listing_services(workload.services).items()} | workload.port_owners
+    owners = {port: names[0] for port, names in listing_services(workload.services).items()}
     ports = {port.target_port for port in service.ports}
     return sorted(port for port in ports if owners[port] != service.name or port in workload.kept_ports)
 
@@ -103,7 +103,7 @@ def _originals(workload: Workload) -> dict[str, str]:
 def _deciding_services(workload: Workload) -> dict[int, tuple[str, ...]]:
     """Return the services whose intentions and policies decide about each port, in the same order for all sidecars."""
     originals = _originals(workload)
-    found = {port: [owner] for port, owner in workload.port_owners.items()}
+    found: dict[int, list[str]] = {}
     for port, kept in workload.kept_ports.items():
         found.setdefault(port, []).extend(kept or (workload.services[0].name,))
     for port, names in listing_services(workload.services).items():

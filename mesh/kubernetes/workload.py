@@ -37,7 +37,7 @@ class WorkloadPort(msgspec.Struct, frozen=True, omit_defaults=True):
     port: int
     target_port: int
     protocol: str = ""  # from `appProtocol`, in the catalog's terms
-    intentions: tuple[str, ...] = ()  # the services whose intentions decide, in order; empty: only its own
+    intentions: tuple[str, ...] = ()  # if a Canary has generated the Service: the original, and then the Service
 
 
 class WorkloadService(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -98,9 +98,6 @@ class Workload(msgspec.Struct, frozen=True, omit_defaults=True):
     open_ports: tuple[int, ...] = ()  # callers outside the mesh reach them directly
     api_server_ports: tuple[int, ...] = ()  # likewise, but only from the networks in `api_server_sources`
     api_server_sources: tuple[str, ...] = ()
-    # Only a controller of PREVIOUS sends these two.
-    port_owners: dict[int, str] = {}  # the exceptions to the usual choice of a service for a port at the pod's address
-    strict_ports: tuple[int, ...] = ()  # the kept ports that required mTLS before a Service listed them
 
 
 class Enrollment(msgspec.Struct, frozen=True, omit_defaults=True):

@@ -35,7 +35,6 @@ if is_running && ! package/bin/mesh upgrade check -config-dir /etc/mesh.d >&2; t
     echo "Mesh $(cat current/VERSION) keeps running. Follow the steps above, and $again." >&2
     exit 1
 fi
-rm -f /usr/lib/systemd/system/mesh*.service.d/rejected-upgrade.conf # the script of PREVIOUS writes these when it stops
 
 previous=$(readlink current || true)
 next=$(mktemp -d "version-$(cat package/VERSION)-XXXXXX")

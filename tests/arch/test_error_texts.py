@@ -33,8 +33,6 @@ READERS = {
     "agent/migrations/root/units.py",
     "mesh/state/migrations/resources.py",
     "mesh/state/migrations/causes.py",
-    "agent/upgrade/check_targets.py",
-    "agent/upgrade/consul_behaviour.py",
     "mesh/proxy/retries/sidecar_errors.py",  # the responses of Envoy, and of a peer's sidecars
 }
 

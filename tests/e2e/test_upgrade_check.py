@@ -9,6 +9,7 @@ from contextlib import ExitStack, closing
 import pytest
 
 from agent.upgrade.change import RELEASE
+from mesh.agent_levels import PREVIOUS
 from tests.support.agents.processes import READY_S, AgentProcess, Cluster, wait_until
 from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import Application
@@ -17,28 +18,7 @@ from tests.tools.record_release import RELEASES, ROOT, checkout
 pytestmark = needs_history
 
 UNACCEPTED = {"MESH_ACCEPT_UPGRADE": ""}
-NO_ADMIN = {
-    "apiVersion": "security.istio.io/v1",
-    "kind": "AuthorizationPolicy",
-    "metadata": {"name": "no-admin"},
-    "spec": {
-        "selector": {"matchLabels": {"app": "api"}},
-        "action": "DENY",
-        "rules": [{"to": [{"operation": {"paths": ["/admin/*"]}}]}],
-    },
-}
-ROUTE = {
-    "apiVersion": "networking.istio.io/v1",
-    "kind": "VirtualService",
-    "metadata": {"name": "api"},
-    "spec": {
-        "hosts": ["api"],
-        "http": [
-            {"match": [{"uri": {"exact": "/routed"}}], "directResponse": {"status": 204}},
-            {"route": [{"destination": {"host": "api"}}]},
-        ],
-    },
-}
+OLDER = "member: c1: runs 0.9.0, and would be rejected"
 
 
 def mesh(agent, *arguments):
@@ -46,10 +26,10 @@ def mesh(agent, *arguments):
     return subprocess.run(command, capture_output=True, text=True, timeout=READY_S, check=False, cwd=ROOT)
 
 
-def status_of(agent, path):
+def status_of(agent):
     with closing(http.client.HTTPConnection(agent.address, 9191, timeout=READY_S)) as connection:
         try:
-            connection.request("GET", path)
+            connection.request("GET", "/")
             return connection.getresponse().status
         except OSError, http.client.HTTPException:
             return 0
@@ -63,8 +43,9 @@ def restart(agent, sources, *flags):
 
 
 @pytest.fixture
-def cluster(tmp_path):
-    released, settings = checkout(RELEASES[-1]), {"leave_on_terminate": False, "retry_interval": "1s"}
+def cluster(tmp_path, request):
+    released = checkout(getattr(request, "param", RELEASES[-1]))
+    settings = {"leave_on_terminate": False, "retry_interval": "1s"}
     given = {"checkout": released, "settings": settings, "environment": UNACCEPTED}
     server = AgentProcess("s1", tmp_path, "-server", "-bootstrap", "-proxy-workers=1", **given)
     client = AgentProcess("c1", tmp_path, f"-retry-join={server.gossip_address}", "-proxy-workers=1", **given)
@@ -78,76 +59,68 @@ def cluster(tmp_path):
         cluster.close()
 
 
-def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
+def make_older(client, server):
+    """Give the list an entry: run the client with the release before the previous one."""
+    restart(client, checkout(RELEASES[-2]))
+    wait_until(lambda: OLDER in mesh(server, "upgrade", "check").stdout)
+
+
+def test_an_upgrade_from_the_previous_release_needs_no_step(cluster):
     (server,), (client,) = cluster.servers, cluster.clients
     with ExitStack() as stack:
         stack.callback(Application(server.address, 8080).stop)
         server.register("api", 8080, sidecar_port=21000)
         client.register("web", 8081, sidecar_port=21000, upstreams={"api": 9191})
-        for resource in (NO_ADMIN, ROUTE):
-            server.put("/v1/resources", resource)
-        server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"scale_workers": False}})
-        limit = {"InstanceLevel": {"RequestsPerSecond": 1}}
-        server.put("/v1/config", {"Kind": "service-defaults", "Name": "web", "RateLimits": limit})
-        paths = "/", "/routed", "/admin/users", "//admin/users"
-        wait_until(lambda: [status_of(client, path) for path in paths] == [200, 204, 403, 200])
-
+        wait_until(lambda: status_of(client) == 200)
         listed = mesh(server, "upgrade", "check", "-format=json")
-        assert listed.returncode == 1, listed.stderr
-        assert [(change["Kind"], change["Subject"]) for change in json.loads(listed.stdout)["Changes"]] == [
-            ("limit", "services with the mesh-wide protocol"),
-            ("setting", "proxy-defaults global"),
-            ("unknown", "AuthorizationPolicy default/no-admin"),
-            ("unknown", "backup jobs on clients"),
-            ("unknown", "new hosts"),
-        ]
+        assert (listed.returncode, json.loads(listed.stdout)) == (0, {"Changes": [], "MayProceed": True})
 
-        restart(server, ROOT)
-        assert server.running.wait(READY_S) == 1
-        assert "unknown: AuthorizationPolicy default/no-admin: also denies" in server.log.read_text()
-        assert not (server.data_dir / "format").exists()
-        assert status_of(client, "//admin/users") == 200
-        restart(server, checkout(RELEASES[-1]))
-        cluster.wait_ready()
-
-        assert "run it there as root" in mesh(client, "upgrade", "check", "-accept").stderr
-        assert mesh(server, "upgrade", "check", "-accept").returncode == 0
+        (server.data_dir / "upgrade-check").unlink()  # as if the operator had skipped the command
         restart(server, ROOT)
         cluster.wait_ready()
-        wait_until(lambda: "(from the upgrade)" in mesh(server, "defaults").stdout)
+        assert mesh(server, "upgrade", "check").stdout == "This host may be upgraded.\n"
         for sources in (None, ROOT, checkout(RELEASES[-1])):  # the client before its upgrade, after it, and rolled back
             if sources:
                 restart(client, sources)
                 client.wait_ready()
             client.wait_for_proxies()
-            wait_until(lambda: [status_of(client, path) for path in paths] == [200, 204, 403, 403])
-
-        assert "would begin to apply: RateLimits of web\n" in mesh(server, "defaults").stdout
-        assert mesh(server, "defaults", "-update").returncode == 0
-        assert json.loads(server.get("/v1/config/proxy-defaults/global")).get("Config", {}) == {}
-        assert ["protocol", "auto", "built", "in", "auto"] in map(
-            str.split, mesh(server, "defaults").stdout.splitlines()
-        )
+            wait_until(lambda: status_of(client) == 200)
 
 
-def test_an_upgrade_that_changes_no_call_needs_no_step(cluster):
+def test_a_server_is_upgraded_only_after_the_changes_are_accepted(cluster):
     (server,), (client,) = cluster.servers, cluster.clients
-    server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"protocol": "auto"}})
-    server.register("api", 8080, sidecar_port=21000)
-    client.put("/v1/agent/leave", None)  # with clients, the check reports how further ones will join
-    wait_until(lambda: len(json.loads(server.get("/v1/catalog/nodes"))) == 1)
-    restart(server, ROOT)
-    server.wait_ready()
-    assert mesh(server, "upgrade", "check").stdout == "This host may be upgraded.\n"
+    assert "run it there as root" in mesh(client, "upgrade", "check", "-accept").stderr
+    make_older(client, server)
+    listed = mesh(server, "upgrade", "check", "-format=json")
+    assert listed.returncode == 1, listed.stderr
+    assert [(change["Kind"], change["Subject"]) for change in json.loads(listed.stdout)["Changes"]] == [
+        ("member", "c1")
+    ]
 
-
-def test_a_member_of_an_older_release_stops_the_upgrade(cluster):
-    (server,), (client,) = cluster.servers, cluster.clients
-    restart(client, checkout(RELEASES[-2]))
-    wait_until(lambda: "member: c1: runs 0.8.0, and would be rejected" in mesh(server, "upgrade", "check").stdout)
+    server.stop()
+    origin = (server.data_dir / "raft/origin.json").read_text()
     restart(server, ROOT)
     assert server.running.wait(READY_S) == 1
-    assert "member: c1: runs 0.8.0" in server.log.read_text()
+    assert OLDER in server.log.read_text()
+    assert (server.data_dir / "raft/origin.json").read_text() == origin
+    restart(server, checkout(RELEASES[-1]))
+    cluster.wait_ready()
+
+    assert mesh(server, "upgrade", "check", "-accept").returncode == 0
+    restart(server, ROOT)
+    server.wait_ready()
+
+
+@pytest.mark.parametrize("cluster", [RELEASES[-2]], indirect=True)
+def test_a_running_cluster_cannot_skip_a_release(cluster):
+    (server,) = cluster.servers
+    listed = mesh(server, "upgrade", "check")
+    assert (listed.returncode, f"install {PREVIOUS.name} first" in listed.stderr) == (1, True)
+    restart(server, ROOT)
+    assert server.running.wait(READY_S) == 1
+    assert f"install {PREVIOUS.name} there first" in server.log.read_text()
+    restart(server, checkout(RELEASES[-2]))
+    cluster.wait_ready()
 
 
 def test_a_member_that_does_not_respond_is_unknown_until_that_is_accepted(cluster):
@@ -163,8 +136,8 @@ def test_a_member_that_does_not_respond_is_unknown_until_that_is_accepted(cluste
 
 
 def test_replacement_servers_leave_again_until_the_changes_are_accepted(cluster, tmp_path):
-    (server,) = cluster.servers
-    server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"strict_paths": False}})
+    (server,), (client,) = cluster.servers, cluster.clients
+    make_older(client, server)
     flags = "-server", f"-retry-join={server.gossip_address}", "-proxy-workers=1"
     batch = [AgentProcess(name, tmp_path, *flags, environment=UNACCEPTED) for name in ("s2", "s3")]
     cluster.servers += batch
@@ -172,7 +145,7 @@ def test_replacement_servers_leave_again_until_the_changes_are_accepted(cluster,
         new.start()
     for new in batch:
         assert new.running.wait(READY_S) == 1
-        assert "setting: proxy-defaults global: sets strict_paths = false" in new.log.read_text()
+        assert OLDER in new.log.read_text()
 
     def raft_servers():
         return [row["Node"] for row in json.loads(server.get("/v1/operator/raft/configuration"))["Servers"]]
@@ -183,8 +156,8 @@ def test_replacement_servers_leave_again_until_the_changes_are_accepted(cluster,
 
 
 def test_an_acceptance_ends_when_the_earlier_release_starts_again(cluster):
-    (server,) = cluster.servers
-    server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"strict_paths": False}})
+    (server,), (client,) = cluster.servers, cluster.clients
+    make_older(client, server)
     assert [mesh(server, "upgrade", "check", *flags).returncode for flags in (["-accept"], [])] == [0, 0]
     restart(server, checkout(RELEASES[-1]))
     cluster.wait_ready()
@@ -192,9 +165,9 @@ def test_an_acceptance_ends_when_the_earlier_release_starts_again(cluster):
 
 
 def test_an_acceptance_covers_only_the_entries_that_were_listed(cluster):
-    (server,) = cluster.servers
+    (server,), (client,) = cluster.servers, cluster.clients
     assert mesh(server, "upgrade", "check", "-accept").returncode == 0
-    server.put("/v1/config", {"Kind": "proxy-defaults", "Name": "global", "Config": {"strict_paths": False}})
+    make_older(client, server)
     assert mesh(server, "upgrade", "check").returncode == 1
     restart(server, ROOT)
     assert server.running.wait(READY_S) == 1

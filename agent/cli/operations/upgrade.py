@@ -142,8 +142,6 @@ def _is_folder_of(data_dir: Path, node_id: str) -> bool:
 
 def _changes(api: Api, datacenter: str) -> list[Change] | None:
     """Return the list, or None if the upgrade has begun."""
-    from msgspec.structs import replace
-
     from agent.upgrade.listing import list_changes
     from agent.upgrade.members import members_in
     from agent.upgrade.stored_state import state_in_backup
@@ -155,8 +153,7 @@ def _changes(api: Api, datacenter: str) -> list[Change] | None:
         store = state_in_backup(api.call("GET", "/v1/snapshot", {"stale": ""}).content)
     except ProtocolError as error:
         api.fail(f"the cluster's state cannot be read: {error}; try again")
-    tls = api.call("GET", "/v1/operator/tls").json()  # a snapshot omits these settings
-    return list_changes(store, replace(members, is_open=not (tls["Required"] or tls["GossipEncrypted"])), datacenter)
+    return list_changes(store, members, datacenter)
 
 
 def _print_result(changes: list[Change] | None, config_dir: Path | None, *, is_accepted: bool) -> None:

@@ -22,7 +22,6 @@ async def run_hook(kube: KubeClient, namespace: str, config: InstallationConfig,
     await _require_all_servers(kube, namespace, hook.servers)
     await set_up(kube, namespace, config)
     await _copy_ca(kube, namespace, config.ca_namespaces)
-    await kube.delete(_BINDING, Key("", "mesh-all-namespaces"))  # the hook of PREVIOUS may have created it
     if await expire_unless_hook(kube, Key(namespace, _NAME)):
         await kube.delete(_BINDING, Key("", _NAME))
 

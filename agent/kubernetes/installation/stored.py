@@ -7,11 +7,17 @@ from typing import Final
 import msgspec
 
 from agent.kubernetes.client import KubeClient
+from agent.upgrade.change import RELEASE
 from mesh.kubernetes.installation import KEEP
 from mesh.kubernetes.kinds import CONFIG_MAP, SECRET, Json, Key
 from mesh.kubernetes.objects import ConfigMap, Object
 
 LABELS: Final = {"app.kubernetes.io/name": "mesh"}
+MINOR_RELEASE: Final = ".".join(RELEASE.split(".")[:2])
+CHECKED_PREFIX: Final = "checked-upgrade"
+# This key of the record has the release to which an upgrade has passed its check, or "" if none ran. A pod can wait
+# only for a key to exist, so each release has its own.
+CHECKED_KEY: Final = f"{CHECKED_PREFIX}-{MINOR_RELEASE}"
 
 
 class Secret(Object, frozen=True, kw_only=True):

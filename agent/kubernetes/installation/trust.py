@@ -12,13 +12,13 @@ import trio
 
 from agent.kubernetes.client import ApiError, KubeClient
 from agent.kubernetes.informer import Informer, Pending
-from agent.kubernetes.installation.stored import Secret, encoded, write_config_map
+from agent.kubernetes.installation.stored import CHECKED_KEY, Secret, encoded, write_config_map
 from agent.system.logs.repeats import RepeatedLog
 from mesh.ca.agents import new_key
 from mesh.errors import ConfigError, MeshError
 from mesh.kubernetes.controller_certificate import renewed
 from mesh.kubernetes.controller_config import InstallationConfig
-from mesh.kubernetes.installation import CA_KEY, CHECKED_KEY, RECORD
+from mesh.kubernetes.installation import CA_KEY, RECORD
 from mesh.kubernetes.kinds import CONFIG_MAP, SECRET, Json, Key, Kind
 from mesh.kubernetes.objects import ConfigMap, Object, Part
 from mesh.kubernetes.resources.apply_analysis import WEBHOOK_NAME, analysis_path

@@ -4,7 +4,6 @@
 |---|---|
 | `check` | Decides whether a check is due, builds the list, and stops the upgrade unless that is empty or accepted |
 | `agents` | Reads the members and the servers' state from the installed pods |
-| `old_pods`, `defaults`, `identities`, `policies`, `gateways` | The sources of Kubernetes' own entries |
-| `objects` | Reads the objects that those sources need |
-| `previous` | The settings that PREVIOUS has stored |
+| `old_pods` | Lists the pods whose sidecar or guard is too old. |
+| `releases` | Compares a chart's version or an image's tag with PREVIOUS |
 """

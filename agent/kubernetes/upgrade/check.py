@@ -9,25 +9,20 @@ import logging
 from collections.abc import Mapping
 from typing import Final
 
-import msgspec
 import trio
 
 from agent.kubernetes.client import KubeClient
 from agent.kubernetes.informer import Informer
-from agent.kubernetes.installation.stored import write_config_map
+from agent.kubernetes.installation.stored import CHECKED_KEY, CHECKED_PREFIX, MINOR_RELEASE, write_config_map
 from agent.kubernetes.upgrade.agents import read_agents
-from agent.kubernetes.upgrade.defaults import changed_defaults
-from agent.kubernetes.upgrade.gateways import changed_gateways, disabled_ingresses
-from agent.kubernetes.upgrade.objects import read_gateways, read_objects
 from agent.kubernetes.upgrade.old_pods import PodWithImages, old_pods
-from agent.kubernetes.upgrade.policies import closed_webhooks, namespace_intentions
-from agent.kubernetes.upgrade.previous import DEFAULTS_KEY, previous_config, release_order, turned_on
+from agent.kubernetes.upgrade.releases import release_order
 from agent.upgrade.change import RELEASE, Change, format_changes, in_order
 from mesh.agent_levels import PREVIOUS
 from mesh.errors import ConfigError
 from mesh.kubernetes.controller_config import UpgradeConfig
 from mesh.kubernetes.gateways.rendering import DEPLOYMENT
-from mesh.kubernetes.installation import CHECKED_KEY, RECORD
+from mesh.kubernetes.installation import RECORD
 from mesh.kubernetes.kinds import CONFIG_MAP, POD, Key
 from mesh.kubernetes.objects import ConfigMap, Object
 
@@ -35,6 +30,7 @@ REPORT: Final = "mesh-upgrade-check"  # a ConfigMap with the list, because the h
 _REPORT_BYTES_MAX: Final = 900 << 10
 _CONTROLLER: Final = "mesh-controller"
 _VERSION_LABEL: Final = "app.kubernetes.io/version"
+_UNCHECKED_RELEASE_KEY: Final = "defaults-version"  # marks the record of a release that had no check yet
 _POLL_S: Final = 1.0
 
 _LOG = logging.getLogger("mesh.kubernetes")
@@ -42,6 +38,11 @@ _LOG = logging.getLogger("mesh.kubernetes")
 
 async def check_upgrade(kube: KubeClient, config: UpgradeConfig, accepted: str, token: str) -> None:
     """Raise ConfigError with the list of changes, unless no check is due, the list is empty, or it is `accepted`."""
+    if config.chart_release != MINOR_RELEASE:  # the chart's pods would wait for another CHECKED_KEY
+        raise ConfigError(
+            f"the chart is of release {config.chart_release}, and its image of {MINOR_RELEASE}. Use the chart and the "
+            "image of the same release"
+        )
     namespace = config.controller.namespace
     record = await _data(kube, Key(namespace, RECORD))
     controller = await kube.get(DEPLOYMENT, Key(namespace, _CONTROLLER), Object)
@@ -51,15 +52,13 @@ async def check_upgrade(kube: KubeClient, config: UpgradeConfig, accepted: str, 
     ):
         await _record_check(kube, namespace, is_passed=accepted == RELEASE)
         return
-    acceptable, webhooks = await _changes(kube, config, record, installed, token)
-    if changes := in_order((*acceptable, *webhooks)):
+    if changes := in_order(await _changes(kube, config, installed, token)):
         text = f"the upgrade to {RELEASE} would change this cluster:\n\n{format_changes(changes)}\n"
-        if accepted != RELEASE or webhooks:
+        if accepted != RELEASE:
             await _store_report(kube, Key(namespace, REPORT), text)
-            exception = " That does not accept a closed webhook: annotate its Service." if webhooks else ""
             raise ConfigError(
                 f"{text}\nThe upgrade has stopped, and the installed release keeps running. Correct these entries, or "
-                f"accept them with the chart's value acceptUpgrade={RELEASE}.{exception} The ConfigMap "
+                f"accept them with the chart's value acceptUpgrade={RELEASE}. The ConfigMap "
                 f"{namespace}/{REPORT} has this list."
             )
         _LOG.warning("accepted: %s", text)
@@ -68,7 +67,7 @@ async def check_upgrade(kube: KubeClient, config: UpgradeConfig, accepted: str, 
 
 
 async def wait_for_check(kube: KubeClient, namespace: str, accepted: str) -> None:
-    """Keep a new controller from replacing one of PREVIOUS until the hook has passed, or its list is accepted."""
+    """Keep a new controller from replacing an older one until the hook has passed, or its list is accepted."""
     is_waiting = False
     while accepted != RELEASE and _is_unchecked(await _data(kube, Key(namespace, RECORD))):
         if not is_waiting:
@@ -88,13 +87,12 @@ def _is_older(version_label: str) -> bool:
 
 
 def _is_unchecked(record: Mapping[str, str]) -> bool:
-    return DEFAULTS_KEY in record and CHECKED_KEY not in record
+    """Return whether an earlier release has written the record, and no upgrade to this one has passed its check."""
+    is_installed = _UNCHECKED_RELEASE_KEY in record or any(key.startswith(CHECKED_PREFIX) for key in record)
+    return is_installed and CHECKED_KEY not in record
 
 
-async def _changes(
-    kube: KubeClient, config: UpgradeConfig, record: Mapping[str, str], installed: str, token: str
-) -> tuple[list[Change], list[Change]]:
-    """Return the changes that can be accepted, and the webhooks that would close, which the cluster may depend on."""
+async def _changes(kube: KubeClient, config: UpgradeConfig, installed: str, token: str) -> list[Change]:
     after = config.controller
     pods = list((await Informer(kube, POD, PodWithImages).read()).values())
     own = [
@@ -107,20 +105,10 @@ async def _changes(
     if older := [version for version in versions if _is_older(version)]:
         text = f"it is {older[0] or 'a release without a version label'}, whose other changes are unknown"
         fix = f"upgrade the chart to {PREVIOUS.name} first, and recreate the pods that have a sidecar or a guard"
-        return [Change(kind="member", subject="the installed release", text=text, fix=fix)], []
+        return [Change(kind="member", subject="the installed release", text=text, fix=fix)]
     members, changes = await read_agents(kube, own, config, token)
     images = {after.image, *(container.image for pod in controllers for container in pod.all_containers)}
-    try:
-        before = previous_config(record, await _data(kube, Key(after.namespace, _CONTROLLER)))
-    except msgspec.DecodeError:
-        before = None
-    changes += old_pods(pods, members, images | ({before.image} if before else set()), after.cluster_name)
-    changes += changed_gateways(await read_gateways(kube, after))
-    objects, switches = await read_objects(kube, config, pods), turned_on(record, before, after)
-    changes += (*changed_defaults(objects, switches), *namespace_intentions(objects))
-    changes += disabled_ingresses(objects.cluster)
-    was_open = after.open_api_server_ports and "openApiServerPorts" not in switches
-    return changes, [*closed_webhooks(objects)] if was_open else []
+    return [*changes, *old_pods(pods, members, images, after.cluster_name)]
 
 
 async def _data(kube: KubeClient, key: Key) -> dict[str, str]:

@@ -1,10 +1,9 @@
 """The pods whose sidecar or guard comes from a release before PREVIOUS."""
 
 from collections.abc import Collection, Iterable, Iterator
-from typing import Final
 
 from agent.cluster.gossip.servers import is_too_old
-from agent.kubernetes.upgrade.previous import release_order
+from agent.kubernetes.upgrade.releases import release_order
 from agent.upgrade.change import Change, format_names
 from agent.upgrade.members import Members
 from mesh.agent_levels import PREVIOUS
@@ -12,17 +11,13 @@ from mesh.kubernetes.enrollment.names import node_name
 from mesh.kubernetes.objects import Container, InitContainer, Pod, PodSpec
 from mesh.kubernetes.settings import GUARD_CONTAINER, SIDECAR_CONTAINER
 
-_GUARD_COMMAND: Final = ("mesh-guard",)  # an older guard names a module that the image no longer has
-
 
 class _Container(Container, frozen=True, kw_only=True):
     image: str = ""
-    command: tuple[str, ...] = ()
 
 
 class _InitContainer(InitContainer, frozen=True, kw_only=True):
     image: str = ""
-    command: tuple[str, ...] = ()
 
 
 class _Spec(PodSpec, frozen=True, kw_only=True):
@@ -31,7 +26,7 @@ class _Spec(PodSpec, frozen=True, kw_only=True):
 
 
 class PodWithImages(Pod, frozen=True, kw_only=True):
-    """A pod, with the images and the commands of its containers."""
+    """A pod, with the images of its containers."""
 
     spec: _Spec = _Spec()
 
@@ -51,9 +46,7 @@ def old_pods(
                 continue
             tags = members.lan.get(node_name(pod, cluster_name))
             is_old: bool | None
-            if container.name == GUARD_CONTAINER and container.command != _GUARD_COMMAND:
-                is_old = True
-            elif container.name == SIDECAR_CONTAINER and tags is not None:
+            if container.name == SIDECAR_CONTAINER and tags is not None:
                 is_old = is_too_old(tags)
             else:
                 is_old = False if container.image in current_images else _has_old_tag(container.image)

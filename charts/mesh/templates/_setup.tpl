@@ -30,12 +30,17 @@ env:
 {{- end }}
 {{- end }}
 
+{{/* The chart's major and minor version. */}}
+{{- define "mesh.minorRelease" -}}
+{{ regexFind "^[0-9]+[.][0-9]+" .Chart.AppVersion }}
+{{- end }}
+
 {{/*
 The variable by which a pod depends on the check before an upgrade: see agent/kubernetes/upgrade/check.py.
-It takes whether the pod may start without it.
+It takes the `root`, and whether the pod may start without the check: `isOptional`.
 */}}
 {{- define "mesh.checkedVariable" -}}
-{name: MESH_ACCEPT_UPGRADE, valueFrom: {configMapKeyRef: {name: mesh-installation, key: checked-upgrade, optional: {{ . }}}}}
+{name: MESH_ACCEPT_UPGRADE, valueFrom: {configMapKeyRef: {name: mesh-installation, key: checked-upgrade-{{ include "mesh.minorRelease" .root }}, optional: {{ .isOptional }}}}}
 {{- end }}
 
 {{/* Its permissions in Mesh's namespace, besides those for ConfigMaps and the Lease. */}}

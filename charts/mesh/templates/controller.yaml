@@ -10,7 +10,6 @@ data:
   {{- $config := include "mesh.controllerConfig" . }}
   config.yaml: |
     {{- $config | nindent 4 }}
-  {{- include "mesh.previousControllerConfig" $config | nindent 2 }}
   {{- with include "mesh.givenCa" . }}
   ca.crt: {{ quote . }}
   {{- end }}

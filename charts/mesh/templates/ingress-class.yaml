@@ -1,6 +1,3 @@
-{{- include "mesh.ingressClass" . }}
-
-{{- define "mesh.ingressClass" }}
 {{- $values := .Values.ingress | default dict }}
 {{- $name := dig "className" "mesh" $values }}
 {{- if and $name (has "ingress" (include "mesh.apis" . | fromJsonArray)) }}
@@ -27,5 +24,4 @@ metadata:
     mesh/service-annotations: {{ toJson . | quote }}
     {{- end }}
 spec: {controller: mesh/gateway-controller}
-{{- end }}
 {{- end }}

@@ -51,7 +51,7 @@ spec:
         {{- if include "mesh.hasGuard" . }}
         - -guard
         {{- end }}
-        env: [{{ include "mesh.checkedVariable" false }}]
+        env: [{{ include "mesh.checkedVariable" (dict "root" $ "isOptional" false) }}]
         readinessProbe:   # its output appears in the pod's events
           exec: {command: [sh, -c, 'read -r status </run/mesh/cni-status; echo "$status"; test "$status" = ready']}
           periodSeconds: 5

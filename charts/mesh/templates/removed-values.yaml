@@ -1,6 +1,6 @@
 {{- /* Values files and `--reuse-values` may have these keys. A value that matches the chart's behaviour is accepted. */}}
 {{- $problems := list }}
-{{- if not (has (.Values.defaultsVersion | default "") (list "" (include "mesh.previousDefaults" .))) }}
+{{- if not (has (.Values.defaultsVersion | default "") (list "" "0.8")) }}
   {{- $problems = printf "defaultsVersion=%s is no longer supported, because all installations have the same defaults: remove it from your values, or pass --set defaultsVersion=" .Values.defaultsVersion | append $problems }}
 {{- end }}
 {{- $always := dict
@@ -15,5 +15,5 @@
   {{- end }}
 {{- end }}
 {{- with $problems }}
-  {{- fail (printf "%s. The check before the upgrade then lists what changes" (join "; " .)) }}
+  {{- fail (printf "%s. The changelog lists what changes, under \"Data of 0.9.0\"" (join "; " .)) }}
 {{- end }}

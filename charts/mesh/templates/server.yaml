@@ -69,7 +69,7 @@ spec:
             {{- end }}
         env:
         - {{ include "mesh.tokenVariable" . }}   # for `kubectl exec mesh-server-0 -- mesh ...`
-        - {{ include "mesh.checkedVariable" true }}
+        - {{ include "mesh.checkedVariable" (dict "root" $ "isOptional" true) }}
         {{- if include "mesh.exposeType" . }}
         - {name: HOST_IP, valueFrom: {fieldRef: {fieldPath: status.hostIP}}}
         {{- end }}

@@ -5,8 +5,7 @@ A new installation also works without it, because the controller's pods create t
 {{- $hook := dict "helm.sh/hook" "pre-install,pre-upgrade,pre-rollback" "helm.sh/hook-delete-policy" "before-hook-creation,hook-succeeded" }}
 {{- $metadata := dict "name" "mesh-setup" "namespace" .Release.Namespace "labels" (include "mesh.labels" (list . "setup") | fromJson) "annotations" $hook }}
 {{- $subjects := list (dict "kind" "ServiceAccount" "name" "mesh-setup" "namespace" .Release.Namespace) | toJson }}
-{{- $upgrade := dict "controller" (include "mesh.controllerConfig" . | fromYaml) "hasServers" (gt (int .Values.server.replicas) 0) }}
-{{- with include "mesh.ingressClass" . | fromYaml }}{{ $_ := set $upgrade "ingressClass" . }}{{ end }}
+{{- $upgrade := dict "chartRelease" (include "mesh.minorRelease" .) "controller" (include "mesh.controllerConfig" . | fromYaml) "hasServers" (gt (int .Values.server.replicas) 0) }}
 {{- with ((.Values.server.config).ports).http }}{{ $_ := set $upgrade "httpPort" (int .) }}{{ end }}
 {{- $settings := dict "servers" (int .Values.server.replicas) "upgrade" $upgrade }}
 {{- with include "mesh.nodeTest" . | fromYaml }}
@@ -24,12 +23,11 @@ metadata: {{ toJson $metadata }}
 rules:
 - {apiGroups: [""], resources: [configmaps], verbs: [create]}
 - {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-installation], verbs: [get, patch]}
-- {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-controller, mesh-without-hooks], verbs: [get]}
+- {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-without-hooks], verbs: [get]}
 - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [mesh-controller], verbs: [get]}
 - {apiGroups: [batch], resources: [jobs], resourceNames: [mesh-setup], verbs: [get, patch]}
-# The check before an upgrade: the installed release, its stored identities, its agents' HTTP API, and the list
+# The check before an upgrade: the installed release, its agents' HTTP API, and the list
 - {apiGroups: [apps], resources: [deployments], resourceNames: [mesh-controller], verbs: [get]}
-- {apiGroups: [""], resources: [configmaps], verbs: [list]}
 - {apiGroups: [""], resources: [pods/portforward], verbs: [get, create]}
 - {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-upgrade-check], verbs: [get, patch, delete]}
 {{- if $settings.nodeTest }}
@@ -66,29 +64,13 @@ kind: ClusterRole
 metadata: {{ omit $metadata "namespace" | toJson }}
 rules:
 - {apiGroups: [rbac.authorization.k8s.io], resources: [clusterrolebindings], resourceNames: [mesh-setup], verbs: [delete]}
-{{- /* The hook of PREVIOUS may have created this binding. */}}
-- {apiGroups: [rbac.authorization.k8s.io], resources: [clusterrolebindings], resourceNames: [mesh-all-namespaces], verbs: [delete]}
 {{- if (include "mesh.installation" . | fromJson).caNamespaces }}
 # The CA for the gateways. A Role would fail the hook if their namespace does not exist yet.
 - {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-installation], verbs: [create, patch]}
 {{- end }}
 {{- include "mesh.setupClusterRules" . }}
-# The objects whose behaviour the check before an upgrade compares
-- {apiGroups: [""], resources: [namespaces, nodes, pods, services], verbs: [list]}
-{{- if has "ingress" (include "mesh.apis" . | fromJsonArray) }}
-- {apiGroups: [""], resources: [configmaps], verbs: [list]}
-{{- end }}
-- {apiGroups: [admissionregistration.k8s.io], resources: [mutatingwebhookconfigurations, validatingwebhookconfigurations], verbs: [list]}
-- {apiGroups: [apiextensions.k8s.io], resources: [customresourcedefinitions], verbs: [get, list]}
-- {apiGroups: [apiregistration.k8s.io], resources: [apiservices], verbs: [list]}
-- {apiGroups: [flagger.app], resources: [canaries], verbs: [list]}
-- {apiGroups: [rbac.authorization.k8s.io], resources: [rolebindings], resourceNames: [mesh-gateways], verbs: [list]}
-{{- range $group, $text := include "mesh.followed" . | fromYaml }}
-{{- $words := splitList " " $text }}
-{{- if has (first $words) (include "mesh.apis" $ | fromJsonArray) }}
-- {apiGroups: [{{ $group }}], resources: [{{ rest $words | join ", " }}], verbs: [list]}
-{{- end }}
-{{- end }}
+# The check before an upgrade lists the pods with an old sidecar or guard.
+- {apiGroups: [""], resources: [pods], verbs: [list]}
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

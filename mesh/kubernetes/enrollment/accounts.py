@@ -7,7 +7,6 @@ from collections.abc import Sequence
 from typing import Final
 
 import msgspec
-from msgspec.structs import replace
 
 from mesh.kubernetes.enrollment.names import LABEL_CHARACTERS_MAX, digest, is_reserved_name
 from mesh.kubernetes.workload import Workload, WorkloadService
@@ -68,16 +67,10 @@ def account_port_access(services: Sequence[WorkloadService]) -> PortAccess:
     """Return the access to the ports of a pod whose identity is the first of `services`.
 
     A headless Service has no other address than the pod's, so it serves a shared port there. Otherwise the identity
-    does. The Services are returned by name, because the first one of a port also decides about plaintext. Only an agent
-    of PREVIOUS needs a headless Service's `intentions`: others derive them for every Service.
+    does. The Services are returned by name, because the first one of a port also decides about plaintext.
     """
     by_name = (services[0], *sorted(services[1:], key=lambda one: one.name))
     headless = {one.name for one in services if not one.cluster_ips}
     shared = {port: tuple(names) for port, names in sorted(listing_services(by_name).items()) if len(names) > 1}
     direct = [port for port, names in shared.items() if names[0] not in headless][:PORTS_MAX]
-    intentions = {(names[0], port): names for port, names in shared.items() if names[0] in headless}
-    with_intentions = (
-        replace(s, ports=tuple(replace(p, intentions=intentions.get((s.name, p.target_port), ())) for p in s.ports))
-        for s in by_name
-    )
-    return PortAccess(kept_ports={port: shared[port] for port in direct}, services=tuple(with_intentions))
+    return PortAccess(kept_ports={port: shared[port] for port in direct}, services=by_name)

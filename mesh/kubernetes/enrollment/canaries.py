@@ -81,8 +81,5 @@ class Inheritance:
         return tuple(dict.fromkeys(found for name in names for found in (self._originals.get(name, name), name)))
 
     def _port(self, service: WorkloadService, port: WorkloadPort) -> WorkloadPort:
-        names = port.intentions or (service.name,)
-        if (deciding := self._with_originals(names)) == names:
-            return port
-        # An agent of PREVIOUS takes the policies from the last name if Services share the port.
-        return replace(port, intentions=(*deciding, self._originals.get(names[-1], names[-1])))
+        original = self._originals.get(service.name)
+        return replace(port, intentions=(original, service.name)) if original else port

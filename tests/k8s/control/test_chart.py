@@ -8,6 +8,7 @@ import msgspec
 import pytest
 import yaml
 
+from agent.kubernetes.installation.stored import CHECKED_KEY
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.gateways.rendering import DEPLOYMENT, DISRUPTION_BUDGET, render_objects
 from mesh.kubernetes.injection.sidecar import sidecar_container
@@ -151,8 +152,14 @@ def test_the_previous_release_finds_the_settings_of_its_own_new_installations():
         rendered({}, chart)["ConfigMap", "mesh-controller"]["data"]
         for chart in (CHART, checkout(RELEASES[-1]) / "charts/mesh")
     )
-    name = f"controller-{new['defaults-version']}.yaml"
-    assert yaml.safe_load(new[name]) == yaml.safe_load(old[name])
+    assert yaml.safe_load(new["config.yaml"]) == yaml.safe_load(old["config.yaml"])
+
+
+def test_node_agents_and_servers_depend_on_the_check_of_this_release():
+    objects = rendered({})
+    for key, is_optional in ((("DaemonSet", "mesh-node"), False), (("StatefulSet", "mesh-server"), True)):
+        reference = {"name": "mesh-installation", "key": CHECKED_KEY, "optional": is_optional}
+        assert json.dumps(reference) in json.dumps(objects[key])
 
 
 @pytest.mark.parametrize("name", sorted(CHOICES))

@@ -249,8 +249,7 @@ class TestInjection:
         assert "pass -image and -ca-file" in run(*command, given=json.dumps(pod()), fails=True)
         settings = rendered("image.tag=7", chart=roots["chart"] / "charts/mesh")["ConfigMap", "mesh-controller"]
         apply({**settings, "metadata": {"name": "mesh-controller", "namespace": "inject-plain"}})
-        record = ("--from-literal=ca.crt=CA", *["--from-literal=defaults-version=0.4"] * (previous == "chart"))
-        kubectl("create", "configmap", "mesh-installation", "--namespace=inject-plain", *record)
+        kubectl("create", "configmap", "mesh-installation", "--namespace=inject-plain", "--from-literal=ca.crt=CA")
         kubectl("apply", "--namespace=inject-sidecar", "--filename=-", given=run(*command, given=json.dumps(pod())))
         spec = get("pod", "a", "--namespace=inject-sidecar")["spec"]
         kubectl("delete", "pod", "a", "--namespace=inject-sidecar")

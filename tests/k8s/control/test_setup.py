@@ -5,6 +5,7 @@ import json
 
 import pytest
 
+from agent.kubernetes.installation.stored import CHECKED_KEY
 from tests.k8s.control.installation import MISSING, Installation
 from tests.k8s.support import apply, eventually, get, kubectl, run
 
@@ -24,7 +25,7 @@ def test_concurrent_replicas_create_each_secret_once(installation):
     assert installation.hook() == ""
     assert installation.secrets() == before
     ca = base64.b64decode(before["mesh-controller"]["ca.crt"]).decode()
-    assert installation.record() == {"checked-upgrade": "", "ca.crt": ca}
+    assert installation.record() == {CHECKED_KEY: "", "ca.crt": ca}
 
 
 def test_volumes_without_their_secret_get_no_new_one(installation):

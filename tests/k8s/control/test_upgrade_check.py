@@ -5,7 +5,9 @@ import sys
 
 import pytest
 
+from agent.kubernetes.installation.stored import CHECKED_KEY
 from agent.upgrade.change import RELEASE
+from mesh.agent_levels import PREVIOUS
 from tests.k8s.control.installation import MISSING, Installation
 from tests.k8s.control.kubelet import NODE, forwarding_node
 from tests.k8s.control.plane import TOKEN, service_account_kubeconfig
@@ -53,15 +55,13 @@ def installation(tmp_path, server):
     kubectl("delete", "namespace", found.name, "--wait=false")
 
 
-def install(installation, *values, defaults="0.8", chart=None, running="server"):
+def install(installation, *values, chart=None, running="server"):
     """Create the objects of a chart that the check reads, and one running pod."""
     objects = installation.rendered(*values, chart=chart or previous_chart())
     controller = objects["Deployment", "mesh-controller"]
     controller["spec"]["template"]["spec"] |= MISSING
-    apply(controller, objects["ConfigMap", "mesh-controller"])
-    kubectl(
-        "create", "configmap", "mesh-installation", installation.flag, f"--from-literal=defaults-version={defaults}"
-    )
+    apply(controller)
+    kubectl("create", "configmap", "mesh-installation", installation.flag, "--from-literal=checked-upgrade=")
     labels = controller["metadata"]["labels"] | {"app.kubernetes.io/component": running}
     add_pod(installation, f"mesh-{running}-0", labels)
     kubectl("patch", "pod", f"mesh-{running}-0", installation.flag, "--subresource=status", "--type=merge", RUNNING)
@@ -76,6 +76,10 @@ def add_pod(installation, name, labels, **spec):
     apply(pod, namespace=installation.name)
 
 
+def add_old_pod(installation):
+    add_pod(installation, "old", {}, initContainers=[{"name": "mesh-sidecar", "image": "mesh:0.9.0"}])
+
+
 def report(installation):
     output = "--output=jsonpath={.data.changes}"
     return kubectl("get", "configmap", "mesh-upgrade-check", installation.flag, "--ignore-not-found", output)
@@ -85,35 +89,32 @@ def test_an_installation_of_the_previous_release_lists_nothing(installation):
     install(installation, *SETTINGS)
     output = installation.hook(*SETTINGS)
     assert ("would change" in output, "Error" in output) == (False, False), output
-    assert installation.record()["checked-upgrade"] == RELEASE
+    assert installation.record()[CHECKED_KEY] == RELEASE
 
 
 def test_a_list_stops_the_upgrade_before_any_change_until_its_release_is_accepted(installation):
-    install(installation, *SETTINGS, defaults="0.3")
-    add_pod(installation, "old", {}, initContainers=[{"name": "mesh-sidecar", "image": "mesh:0.8.0"}])
-    for accepted in ("", "0.9.0"):
+    install(installation, *SETTINGS)
+    add_old_pod(installation)
+    for accepted in ("", PREVIOUS.name):
         output = installation.hook(*SETTINGS, f"acceptUpgrade={accepted}")
         assert f"accept them with the chart's value acceptUpgrade={RELEASE}" in output
-        assert (installation.secrets(), installation.record()) == ({}, {"defaults-version": "0.3"})
-    assert f"member: Pod {installation.name}/old: its container mesh-sidecar (mesh:0.8.0)" in report(installation)
-    assert "unknown: the Secrets of ACME issuers" in report(installation)
+        assert (installation.secrets(), installation.record()) == ({}, {"checked-upgrade": ""})
+    assert f"member: Pod {installation.name}/old: its container mesh-sidecar (mesh:0.9.0)" in report(installation)
     assert report(installation) in output
     assert "Error" not in installation.hook(*SETTINGS, f"acceptUpgrade={RELEASE}")
-    assert (installation.record()["checked-upgrade"], report(installation)) == (RELEASE, "")
+    assert (installation.record()[CHECKED_KEY], report(installation)) == (RELEASE, "")
 
 
-def test_the_servers_own_changes_are_listed(installation, server):
-    def set_strict_paths(config):
-        entry = json.loads(server.get(f"/v1/config/proxy-defaults/global?token={TOKEN}"))
-        entry["Config"] = entry["Config"] | config
-        assert server.request("PUT", f"/v1/config?token={TOKEN}", json.dumps(entry).encode())[0] == 200
-
+def test_the_servers_own_changes_are_listed(installation, server, tmp_path):
     install(installation, *SETTINGS)
-    set_strict_paths({"strict_paths": False})
+    flags = f"-retry-join={server.gossip_address}", "-proxy-workers=1"
+    client = AgentProcess("old", tmp_path, *flags, checkout=checkout(RELEASES[-2]))
+    client.start()
     try:
-        assert "strict_paths" in installation.hook(*SETTINGS)
+        wait_until(lambda: b'"old"' in server.request("GET", f"/v1/agent/members?token={TOKEN}")[1])
+        assert "member: old: runs 0.9.0" in installation.hook(*SETTINGS)
     finally:
-        set_strict_paths({"strict_paths": True})
+        client.leave()
 
 
 def test_servers_that_cannot_be_read_are_listed_as_unknown(installation):
@@ -129,11 +130,12 @@ def test_outside_servers_must_be_upgraded_first(installation):
 
 def test_an_older_release_is_listed_by_name(installation):
     install(installation, *SETTINGS, chart=checkout(RELEASES[-2]) / "charts/mesh")
-    assert "member: the installed release: it is 0.8.0" in installation.hook(*SETTINGS)
+    assert "member: the installed release: it is 0.9.0" in installation.hook(*SETTINGS)
 
 
 def test_an_upgrade_within_the_release_runs_no_check(installation):
-    install(installation, *SETTINGS, defaults="0.3", chart=ROOT / "charts/mesh")
+    install(installation, *SETTINGS, chart=ROOT / "charts/mesh")
+    add_old_pod(installation)
     assert "would change" in installation.hook(*SETTINGS), "kubectl has replaced the objects before the first check"
     installation.hook(*SETTINGS, f"acceptUpgrade={RELEASE}")
     assert installation.hook(*SETTINGS) == ""

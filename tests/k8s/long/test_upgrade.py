@@ -1,6 +1,6 @@
-"""A Helm upgrade under load, from the previous release, fails no call and changes no decision that its check omits.
+"""A Helm upgrade under load, from the previous release, needs no acceptance, fails no call and changes no decision.
 
-The tests continue with the same installation, in this order: first one with the newest defaults, and then the oldest.
+The tests continue with the same installation, in this order.
 """
 
 import json
@@ -15,13 +15,11 @@ from pathlib import Path
 import pytest
 import yaml
 
-from agent.upgrade.change import RELEASE
 from tests.k8s.control.custom_resources import GATEWAY_API, ISTIO, define
 from tests.k8s.long.operators import create_resource, install_cert_manager, remove
 from tests.k8s.long.released_image import COMMIT, released_image
 from tests.k8s.pods.shop import account, create_namespace, deployment, idle_pod, service
 from tests.k8s.support import (
-    CHART,
     IMAGE_NAME,
     NODES,
     PATIENCE_S,
@@ -30,7 +28,6 @@ from tests.k8s.support import (
     apply,
     eventually,
     get,
-    grant,
     install_chart,
     installation_state,
     is_ready,
@@ -47,23 +44,40 @@ NAMESPACE = "shop"
 CERTIFICATES = "cert-manager"  # its namespace
 SIDECAR = {"mesh/mode": "sidecar"}
 SCRIPT = Path(__file__).with_name("outcomes.py").read_text()
+INGRESS = "istio-ingressgateway.istio-system"
+FROM_INGRESS = "200 istio-ingressgateway_istio-system"
 # `api` speaks HTTP, has a sidecar in one version, and is also selected by `api-admin`. `db` is TCP. API stands for the
 # address of a pod of `api`. The callers: `web` has two Services, `batch` none, and `legacy` a sidecar. `visitor` is
-# outside the mesh, and `edge` is a gateway.
+# outside the mesh, and `edge` is a gateway. `istio.yaml` decides the calls to INGRESS, and from `batch` to `edge`.
 EXPECTED = {
     "web": {
         "api": "200 web_shop",
         "API:8080": "200 web_shop",
-        "API:9090": "closed",
+        # The intentions of the pod's account decide about a port that no Service lists. Until the proxy has detected
+        # HTTP there, it closes a connection whose request is late.
+        "API:9090": "403 or closed",
         "api-admin": "200 web_shop",
         "db": "200",
     },
-    "batch": {"api/public": "200 default_shop", "api/private": "403", "api-admin": "403", "db": "closed"},
+    "batch": {
+        "api/public": "200 default_shop",
+        "api/private": "403",
+        "api-admin": "403",
+        "db": "closed",
+        "edge": "200 edge_shop",
+    },
     "legacy": {"api": "200 legacy_shop", "db": "200"},
-    "visitor": {"edge": "200 edge_shop", "api": "closed"},
+    "visitor": {
+        "edge": "200 edge_shop",
+        "api": "closed",
+        INGRESS: FROM_INGRESS,
+        f"{INGRESS}/denied": "403",
+        f"{INGRESS}/reserved": FROM_INGRESS,
+        f"{INGRESS}.svc": FROM_INGRESS,
+    },
     "banned": {"api": "403", "API:8080": "403", "db": "closed"},
 }
-NAMED = {"web", "legacy", "banned"}  # the callers that the oldest defaults name after a Service
+NAMED = {"web", "legacy", "banned"}  # the callers with a service account of their own
 INTENTIONS = {
     "api": [
         {"name": "*", "action": "allow"},
@@ -73,18 +87,6 @@ INTENTIONS = {
     "db": [{"name": "web", "action": "allow"}, {"name": "legacy", "action": "allow"}],
 }
 INTENTIONS["api-admin"] = INTENTIONS["api"]  # both list one port, so other intentions would change a decision
-INGRESS = "istio-ingressgateway.istio-system"
-FROM_INGRESS = "200 istio-ingressgateway_istio-system"
-# The calls that `istio.yaml` decides.
-WITH_ISTIO = {
-    ("visitor", INGRESS): FROM_INGRESS,
-    ("visitor", f"{INGRESS}/denied"): "403",
-    ("visitor", f"{INGRESS}/reserved"): FROM_INGRESS,
-    ("visitor", f"{INGRESS}.svc"): FROM_INGRESS,
-    ("batch", "edge"): "200 edge_shop",
-}
-newest = pytest.mark.parametrize("released", ["newest"], indirect=True)
-oldest = pytest.mark.parametrize("released", ["oldest"], indirect=True)
 
 
 def consul(kind, name, **spec):
@@ -104,7 +106,7 @@ def second_service(name, app):
     return service(app) | {"metadata": {"name": name}}
 
 
-def callers(*, with_accounts):
+def callers():
     modes = {"legacy": SIDECAR, "visitor": {"mesh/mode": "none"}}
     found = [idle_pod(name, labels={"app": name, **modes.get(name, {})}) for name in EXPECTED]
     found[-1]["spec"]["nodeSelector"] = SERVERS.selector
@@ -112,7 +114,7 @@ def callers(*, with_accounts):
         # Without a share of the CPU, a caller stalls between connecting and sending while Mesh's new pods start. A
         # port that detects its protocol then closes a denied caller's connection, instead of responding with 403.
         pod["spec"]["containers"][0]["resources"] = {"requests": {"cpu": "200m"}}
-        if with_accounts and pod["metadata"]["name"] in NAMED:
+        if pod["metadata"]["name"] in NAMED:
             pod["spec"]["serviceAccountName"] = pod["metadata"]["name"]
     return found
 
@@ -208,26 +210,10 @@ def webhook_failures():
     print(f"\n  {len(reviews)} admission reviews and {len(handshakes)} handshakes; failures: {found}")
 
 
-def strict(name, **fields):
-    spec = {"mtls": {"mode": "STRICT"}, **fields}
-    return {
-        "apiVersion": "security.istio.io/v1",
-        "kind": "PeerAuthentication",
-        "metadata": {"name": name},
-        "spec": spec,
-    }
-
-
 def present_differences():
     with differences() as found:
         pass
     return found
-
-
-def attempt(*flags):
-    """Return the output of an upgrade that must fail."""
-    reuse = (f"--namespace={SYSTEM}", "--reuse-values", "--set=image.tag=dev")
-    return run("helm", "upgrade", "mesh", CHART, *reuse, *flags, fails=True)
 
 
 def upgrade(*values):
@@ -241,22 +227,18 @@ def upgrade(*values):
 
 
 @pytest.fixture(scope="module", autouse=True)
-def released(request):
-    """Install the previous release, with its newest or its oldest defaults."""
-    is_newest = request.param == "newest"
+def released():
+    """Install the previous release."""
     for node in NODES:
         node.import_image(released_image())
     define(GATEWAY_API, "gatewayclasses", "gateways", "httproutes")
     create_namespace(NAMESPACE, "node")
     values = (f"image.tag={COMMIT}", "gateways.serviceType=ClusterIP", "gateways.stopDelaySeconds=5", "testNodes=false")
-    if is_newest:
-        values += (f"controller.secretNamespaces={{{NAMESPACE}}}", "istioIngressGateway.enabled=true")
-        apply(*map(account, NAMED), namespace=NAMESPACE)
-        create_namespace("istio-system", "none")
-        define(ISTIO, "gateways", "virtualservices", "authorizationpolicies", "sidecars", "peerauthentications")
-        apply(*yaml.safe_load_all(Path(__file__).with_name("istio.yaml").read_text()), namespace=NAMESPACE)
-    else:
-        values += ("defaultsVersion=0.3",)
+    values += (f"controller.secretNamespaces={{{NAMESPACE}}}", "istioIngressGateway.enabled=true")
+    apply(*map(account, NAMED), namespace=NAMESPACE)
+    create_namespace("istio-system", "none")
+    define(ISTIO, "gateways", "virtualservices", "authorizationpolicies", "sidecars", "peerauthentications")
+    apply(*yaml.safe_load_all(Path(__file__).with_name("istio.yaml").read_text()), namespace=NAMESPACE)
     install_chart(*values, chart=checkout(COMMIT) / "charts/mesh")
     apply(
         *map(service, ("api", "web", "legacy", "banned")),
@@ -269,56 +251,29 @@ def released(request):
         server("api", "v1"),
         server("api", "v2", SIDECAR),
         server("db", "v1"),
-        *callers(with_accounts=is_newest),
+        *callers(),
         gateway(namespace=NAMESPACE),
         route("api", namespace=NAMESPACE, parentRefs=[{"name": "edge"}]),
         namespace=NAMESPACE,
     )
-    if is_newest:
-        create_namespace(CERTIFICATES, "node")
-        apply(strict("default"), namespace=CERTIFICATES)
-        cert_manager = install_cert_manager(CERTIFICATES)
+    create_namespace(CERTIFICATES, "node")
+    strict = {"apiVersion": "security.istio.io/v1", "kind": "PeerAuthentication", "metadata": {"name": "default"}}
+    apply(strict | {"spec": {"mtls": {"mode": "STRICT"}}}, namespace=CERTIFICATES)
+    cert_manager = install_cert_manager(CERTIFICATES)
     rolled_out(NAMESPACE, "deployment/api-v1", "deployment/api-v2", "deployment/db-v1")
     settle(NAMESPACE)
-    with pytest.MonkeyPatch.context() as patch:
-        if is_newest:
-            # With `allPorts`, the intentions of the pod's account decide about a port that no Service lists. Until the
-            # proxy has detected HTTP there, it closes a connection whose request is late.
-            patch.setitem(EXPECTED["web"], "API:9090", "403 or closed")
-            for (pod, url), outcome in WITH_ISTIO.items():
-                patch.setitem(EXPECTED[pod], url, outcome)
-        eventually(present_differences, lambda found: not found)
-        yield
-    if is_newest:
-        remove(cert_manager, CERTIFICATES)
+    eventually(present_differences, lambda found: not found)
+    yield
+    remove(cert_manager, CERTIFICATES)
     kubectl("delete", "namespace", NAMESPACE)
     run("helm", "uninstall", "mesh", f"--namespace={SYSTEM}")
     kubectl("delete", "namespace", SYSTEM)
 
 
-@newest
-def test_even_an_accepted_upgrade_stops_if_it_would_close_a_webhook():
-    apply(strict("webhook", selector={"matchLabels": {"app": "webhook"}}), namespace=CERTIFICATES)
-    before = installation_state()
-    output = attempt(f"--set=acceptUpgrade={RELEASE}")
-    kubectl("delete", "peerauthentication", "webhook", f"--namespace={CERTIFICATES}")
-    assert f"kubectl -n {CERTIFICATES} annotate --overwrite service cert-manager-webhook mesh/open-ports=443" in output
-    assert installation_state() == before
-
-
-@newest
-def test_the_upgrade_lists_lost_limits_and_accounts_fails_no_call_and_changes_no_decision():
+def test_the_upgrade_needs_no_acceptance_fails_no_call_and_changes_no_decision():
     before = installation_state()
     with differences() as found, watched_bundles() as bundles, webhook_failures() as failures:
-        output = attempt()
-        assert "limit: calls to api_shop: lose the timeout of 15 s" in output
-        assert "limit: calls to db_shop: lose the idle timeout of 1 h" in output
-        accounts = [f"{name}_shop" for name in NAMED]
-        accounts += (f"{name}_{CERTIFICATES}" for name in ("cert-manager", "cert-manager-webhook"))
-        for name in accounts:
-            assert f"the pods of its service account, {name}, begin to reach it" in output
-        assert output.count("Fix: ") == 2 + len(accounts), output
-        upgrade("image.tag=dev", f"acceptUpgrade={RELEASE}")
+        upgrade("image.tag=dev")
     assert not found
     assert not failures
     assert all(bundles), "without its CA, the webhook rejects new pods"
@@ -329,7 +284,6 @@ def test_the_upgrade_lists_lost_limits_and_accounts_fails_no_call_and_changes_no
     eventually(lambda: get(*bypassed).get("status"), lambda status: "port 10250" in str(status))
 
 
-@newest
 def test_the_same_upgrade_and_its_rollback_restart_nothing():
     before = installation_state()
     upgrade()
@@ -338,7 +292,6 @@ def test_the_same_upgrade_and_its_rollback_restart_nothing():
     assert installation_state() == before
 
 
-@newest
 def test_the_decisions_outlast_the_pods_of_the_old_release():
     names = ("deployment/api-v1", "deployment/api-v2", "deployment/db-v1")
     with differences(by_address=False) as found:
@@ -347,30 +300,6 @@ def test_the_decisions_outlast_the_pods_of_the_old_release():
         settle(NAMESPACE)
     assert not found
     kubectl("delete", "pods", f"--namespace={NAMESPACE}", *EXPECTED)
-    apply(*callers(with_accounts=True), namespace=NAMESPACE)
+    apply(*callers(), namespace=NAMESPACE)
     settle(NAMESPACE)
     assert not present_differences()
-
-
-@oldest
-def test_with_the_oldest_defaults_the_upgrade_stops_and_names_what_would_change():
-    before = installation_state()
-    assert "defaultsVersion=0.3 is no longer supported" in attempt()
-    output = attempt("--set=defaultsVersion=")
-    for name in NAMED:
-        assert f"Pod {NAMESPACE}/{name}: its identity changes from {name}_shop to default_shop" in output
-    assert "its ports that no Service lists open" in output
-    assert f"denied: Gateway {NAMESPACE}/edge" in output
-    assert installation_state() == before
-    assert not present_differences()
-
-
-@oldest
-def test_after_the_fixes_the_accepted_upgrade_changes_only_an_unlisted_port():
-    kubectl("delete", "pods", f"--namespace={NAMESPACE}", *NAMED)
-    fixed = [pod for pod in callers(with_accounts=True) if pod["metadata"]["name"] in NAMED]
-    apply(*map(account, NAMED), *fixed, namespace=NAMESPACE)
-    grant(NAMESPACE)
-    settle(NAMESPACE)
-    upgrade("image.tag=dev", "defaultsVersion=", f"acceptUpgrade={RELEASE}")
-    eventually(present_differences, lambda found: all(url.endswith(":9090") for _pod, url, _outcome in found))

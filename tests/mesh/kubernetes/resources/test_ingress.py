@@ -6,7 +6,6 @@ import msgspec
 import pytest
 
 from agent.common.definitions.owned import read_owned
-from agent.kubernetes.upgrade.gateways import disabled_ingresses
 from mesh.kubernetes.controller_config import ControllerConfig
 from mesh.kubernetes.gateways.exposure import Exposure
 from mesh.kubernetes.kinds import Key
@@ -110,8 +109,7 @@ def test_an_adopted_ingress_is_disabled_without_the_global_restrictions_of_ingre
     found = cluster(*objects)._replace(nginx_config_maps={settings.key: settings})
     entry, _notes = read_owned(wanted_in(found)[-1].candidates[0].manifest, ConfigEntry("resource", "Ingress/shop/web"))
     messages = [fault.message for fault in Ingress(document_of(entry), {}, References()).disabled]
-    messages += (change.text for change in disabled_ingresses(found))
-    assert [f"'s {missing} (ConfigMap nginx/controller)" in text for text in messages] == [True, True] * bool(missing)
+    assert [f"'s {missing} (ConfigMap nginx/controller)" in text for text in messages] == [True] * bool(missing)
 
 
 def test_a_class_names_a_gateway_in_the_namespace_of_mesh_unless_it_has_parameters():
