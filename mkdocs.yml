@@ -16,10 +16,9 @@ theme:
       toggle: { icon: material/weather-sunny, name: Light }
 plugins: [search, offline]
 extra: { polyfills: [assets/iframe-worker.js] } # with `offline`, search works from a folder
-hooks: [docs/generated_pages.py, docs/example_pages.py, docs/redirects.py, docs/local_assets.py]
+hooks: [docs/generated_pages.py, docs/example_pages.py, docs/local_assets.py]
 exclude_docs: |
   *.py
-  /redirects.toml
 markdown_extensions:
   - admonition
   - pymdownx.highlight

@@ -1,7 +1,6 @@
 """Relative links in Markdown files resolve, also in those that are not part of the manual's site."""
 
 import re
-import tomllib
 from pathlib import Path
 
 import pytest
@@ -31,12 +30,3 @@ def test_every_relative_link_resolves(page: Path) -> None:
         if not target.exists() or (anchor and anchor not in anchors(target)):
             broken.append(f"{path}#{anchor}")
     assert broken == []
-
-
-def test_every_redirect_leads_to_a_heading_and_hides_none() -> None:
-    for name, redirect in tomllib.loads((ROOT / "docs/redirects.toml").read_text()).items():
-        old, renamed = ROOT / "docs" / name, redirect.get("anchors", {})
-        assert not old.exists() if "to" in redirect else anchors(old).isdisjoint(renamed), name
-        for address in (redirect.get("to", old.name), *renamed.values()):
-            path, _, anchor = address.partition("#")
-            assert anchor in {"", *anchors(old.parent / path)}, f"{name}: {address}"
