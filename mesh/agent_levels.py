@@ -31,4 +31,3 @@ class OlderAgents(msgspec.Struct, frozen=True, kw_only=True):
     name: str = ""
     count: int = 1
     datacenter: str = ""
-    level: int = PREVIOUS.level  # only the agents of PREVIOUS read it

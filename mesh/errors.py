@@ -216,11 +216,9 @@ class OverBudget(LimitExceeded):
     The read was not executed. The caller can retry it after `retry_after_s` seconds.
     """
 
-    # Do not reword: the agents of PREVIOUS read the delay from this text.
-    TEXT = "the agent is overloaded and this caller's costly reads have used their share of CPU time; retry in "
-
     def __init__(self, retry_after_s: int) -> None:
-        super().__init__(f"{self.TEXT}{retry_after_s} s")
+        reason = "the agent is overloaded and this caller's costly reads have used their share of CPU time"
+        super().__init__(f"{reason}; retry in {retry_after_s} s")
         self.retry_after_s = retry_after_s
 
 

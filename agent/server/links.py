@@ -153,7 +153,6 @@ class LinkServer:
             servers_digest=self._digest,
             interval_s=self._table.interval_s,
             member_count=len(self._gossiping) + len(self._table),
-            oldest_level=self._servers.oldest_level,
             events=self._events_for(call),
             server_run=self._run_id,
             event_count=self._event_count,

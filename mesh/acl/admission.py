@@ -16,7 +16,6 @@ from mesh.model.command import (
     RestoreEnd,
     Transaction,
 )
-from mesh.model.formats import Level
 from mesh.model.remote.mesh_gateways import with_authorization
 from mesh.model.transaction import Operation, ServiceOperation
 from mesh.state.screening import result_without_log
@@ -33,7 +32,7 @@ def command_to_append(store: Store, authorizer: AclAuthorizer, command: Command)
     if isinstance(command, Transaction) and authorizer is not ALLOW_ALL:
         operations = with_hidden_keys_optional(authorizer, command.operations)
         command = command if operations is command.operations else Transaction(operations)
-    if isinstance(command, RestoreEnd) and authorizer.accessor and store.formats >= Level.ONE_SET_OF_DEFAULTS:
+    if isinstance(command, RestoreEnd) and authorizer.accessor:
         command = replace(command, operator=authorizer.accessor)
     command = _with_gateways_authorized(authorizer, command)
     result = result_without_log(store, command)

@@ -78,7 +78,7 @@ def granted_identity(
 
 
 def _service_token(table: AclTable, service: str, node: str) -> list[AclToken]:
-    """Return the latest token that was created for a node's service. An agent of PREVIOUS names no registrants."""
+    """Return the latest token that was created for a node's service. It counts if the agent names no registrants."""
     own = (
         token
         for token, scope in gateway_tokens(table)

@@ -221,7 +221,7 @@ class ListConfigEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=Tru
     """A query for the config entries of one kind, sorted by name."""
 
     kind: str
-    kinds: tuple[str, ...] = ()  # instead, those of several kinds; a server of PREVIOUS ignores it
+    kinds: tuple[str, ...] = ()  # instead, those of several kinds
 
 
 class ListScopedEntries(ReadQuery[tuple[ConfigEntry, ...]], frozen=True, tag=True):
@@ -239,7 +239,7 @@ class ListOverriddenEntries(
     """A query for the primary's entries that local ones override, without intentions.
 
     With `proposed`, which are encoded `ENTRIES`, it instead returns those that would lift a restriction of the primary.
-    They have no body, and the reason is their metadata `OVERRULED_KEY`. A server of PREVIOUS ignores the field.
+    They have no body, and the reason is their metadata `OVERRULED_KEY`.
     """
 
     proposed: bytes = b""

@@ -9,11 +9,7 @@ from mesh.model.config.config_entry import ConfigEntry
 from mesh.model.remote.replication import is_replicable
 from mesh.rules.traffic.not_followed import is_set
 
-NEW_RESTRICTIONS: Final[Mapping[str, tuple[str, ...]]] = {
-    "resource": tuple(
-        f"spec.extensionProviders.oidc.allowed{users}" for users in ("Emails", "Domains", "Groups", "Claims")
-    ),
-}
+NEW_RESTRICTIONS: Final[Mapping[str, tuple[str, ...]]] = {}
 """By kind of config entry, the paths of such fields in its stored body. Empty it at each release.
 
 An example is `{"terminating-gateway": ("Services.AllowedAddresses",)}`. If only one value restricts, `=VALUE` follows.

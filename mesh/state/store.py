@@ -544,7 +544,7 @@ class Store:
         table.set_label_callers(service, lists, index, changed)
 
     def _respelled(self, entry: ConfigEntry) -> ConfigEntry:
-        """Return an entry as it is stored. An agent of `PREVIOUS` writes keys in the letter case of their file."""
+        """Return an entry as it is stored. An old log may have keys in the letter case of their file."""
         return with_lower_case_keys(entry) if self.formats >= Level.ONE_SET_OF_DEFAULTS else entry
 
     def _require_known_peers(self, entry: ConfigEntry) -> None:

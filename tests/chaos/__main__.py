@@ -105,12 +105,11 @@ def _play(scene: Scene, played: Round, rng: Random) -> None:
 
 
 def _upgrade(scene: Scene) -> None:
-    """Upgrade every agent, and adopt the defaults that `mesh init` gives a new cluster."""
+    """Upgrade every agent."""
     _log("upgrade")
     for agent in scene.cluster.agents:
         with contextmanager(faults.upgrade)(scene, agent):
             scene.workload.revise(agent, insists=True)  # an abandoned write could be applied after the next one
-    scene.cluster.servers[0].insist_on("defaults", "-update")
     _settle(scene, READY_S)
 
 

@@ -103,8 +103,7 @@ def _join_fails_with(agent, fix):
 
 @pytest.mark.parametrize(("server_commit", "client_commit"), [("", ""), (PREVIOUS, ""), ("", PREVIOUS)])
 def test_each_failed_join_has_its_fix(start, server_commit, client_commit):
-    is_open = ["-hcl=open_admission = true"] if client_commit else []  # or that client would lack the gossip key
-    server = start("s1", "-dev", *is_open, commit=server_commit)
+    server = start("s1", "-dev", commit=server_commit)
     cases = {
         "set `datacenter`": (f"-retry-join={server.address}", "-datacenter=dc2"),
         "set `encrypt`": (f"-retry-join={server.address}", f"-encrypt={base64.b64encode(bytes(32)).decode()}"),

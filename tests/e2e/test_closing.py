@@ -122,17 +122,18 @@ def test_a_running_cluster_is_hardened_and_no_request_fails(release: str, tmp_pa
 
 
 @each_upgrade
-def test_an_upgraded_cluster_closes_by_itself_and_no_request_fails(release: str, tmp_path: Path):
-    settings = {"leave_on_terminate": False}
+def test_a_cluster_with_a_client_of_the_previous_release_closes_and_no_request_fails(release: str, tmp_path: Path):
+    settings = {"leave_on_terminate": False, "open_admission": True}
     with meshed(tmp_path, servers=1, clients=CLIENTS, settings=settings, checkout=checkout(release)) as world:
-        (server,), (*early, last) = world.cluster.servers, world.cluster.clients
+        (server,), (*upgraded, _) = world.cluster.servers, world.cluster.clients
         with Load(world.web.address, TO_API, backs_off=True) as load:
             load.wait(50)
-            for agent in (server, *early):
+            for agent in (server, *upgraded):
                 upgrade(agent)
-            wait_until(lambda: tls_status(server)["MembersToUpgrade"] == [last.name], why=server.log.read_text)
             assert not tls_status(server)["Required"]
-            upgrade(last)
+            path = tmp_path / f"{server.name}.json"
+            path.write_text(json.dumps(json.loads(path.read_text()) | {"open_admission": False}))
+            upgrade(server)
             wait_until_closed(server)
             load.wait(100)
         assert load.failures == []

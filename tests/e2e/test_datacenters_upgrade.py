@@ -1,4 +1,4 @@
-"""Two datacenters that were built by hand with the previous release, and have no protocol, are upgraded."""
+"""Two datacenters of the previous release are upgraded. An earlier upgrade has given them the protocol tcp."""
 
 import json
 import socket
@@ -6,6 +6,7 @@ from contextlib import ExitStack, closing
 
 import pytest
 
+from mesh.model.config.ownership import MIGRATED_KEY
 from tests.e2e.commands import run_mesh
 from tests.e2e.releases import each_upgrade
 from tests.support.agents.processes import AgentProcess, Cluster, wait_until
@@ -18,6 +19,12 @@ pytestmark = [pytest.mark.extended, needs_history]
 API_PORT, DB_PORT = 8080, 5432
 TO_API, TO_DB, TO_REMOTE_API, TO_REMOTE_DB = 9191, 9192, 9193, 9194
 SETTINGS = {"primary_datacenter": "dc1", "leave_on_terminate": False, "retry_interval_wan": "250ms"}
+MIGRATED_TCP = {
+    "Kind": "proxy-defaults",
+    "Name": "global",
+    "Meta": {MIGRATED_KEY: "protocol"},
+    "Config": {"protocol": "tcp"},
+}
 ROUTE = {
     "apiVersion": "networking.istio.io/v1",
     "kind": "VirtualService",
@@ -103,6 +110,7 @@ def test_routed_and_tcp_calls_work_at_each_step_of_an_upgrade_that_begins_with_t
         for agent in both.agents:
             agent.start()
             agent.wait_ready()
+        primary.put("/v1/config", MIGRATED_TCP)
         primary.put("/v1/resources", ROUTE)
         serve(stack, primary, "dc2")
         serve(stack, secondary, "dc1")

@@ -15,7 +15,7 @@ pytestmark = [pytest.mark.extended, needs_history]
 TOO_OLD, ACCEPTED = RELEASES[-2:]
 SERVER = "-server", "-bootstrap"
 LINKED = "-hcl=use_gossip = false"
-OPEN = "-hcl=open_admission = true"  # as an upgraded cluster is while it has older members
+OPEN = "-hcl=open_admission = true"  # or an older agent would lack the gossip key
 ALIVE = 1
 
 

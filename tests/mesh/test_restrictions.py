@@ -9,11 +9,11 @@ from mesh.proxyconfig.restrictions import require_enforced
 
 RESTRICTIONS = {"proxy-defaults": ("Config.max_request_body_bytes",), "mesh": ("TLS.Incoming.TLSMinVersion=TLSv1_3",)}
 LIMIT = ConfigEntry("proxy-defaults", "global", {"Config": {"max_request_body_bytes": 100}})
-CLIENT = OlderAgents(level=PREVIOUS.level, name="c1")
+CLIENT = OlderAgents(name="c1")
 
 
 def test_a_new_restriction_is_rejected_with_the_agents_that_would_ignore_it():
-    older = [OlderAgents(level=PREVIOUS.level, name="a", count=3), OlderAgents(level=PREVIOUS.level, datacenter="dc2")]
+    older = [OlderAgents(name="a", count=3), OlderAgents(datacenter="dc2")]
     with pytest.raises(Refused) as rejection:
         require_enforced([LIMIT], older, RESTRICTIONS)
     assert str(rejection.value) == (

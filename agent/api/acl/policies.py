@@ -17,7 +17,7 @@ from agent.common.http.request import NOT_FOUND, ResponseSpec
 from mesh.acl.builtin import BUILTIN_POLICIES, TEMPLATES, Template
 from mesh.acl.names import require_policy_name
 from mesh.acl.text import rules_text
-from mesh.errors import InvalidRequest, NotFound, Refused, TooNew
+from mesh.errors import InvalidRequest, NotFound, Refused
 from mesh.model.command import AclSet, Applied
 from mesh.model.security.acl import AclPolicy, AclRole
 from mesh.parsing.strict_json import Fields
@@ -105,10 +105,7 @@ class PoliciesApi(AclFamily):
             policy = read_policy(fields, policy_id) if builtin is None else _rename_builtin(fields, old, builtin)
         if cas_index not in (None, old.modify_index):
             return json_response(value=False)
-        try:
-            result = await self._backend(request).apply(AclSet(policy, cas_index=cas_index))
-        except TooNew:  # with servers of PREVIOUS, the comparison above is the only one
-            result = await self._backend(request).apply(AclSet(policy))
+        result = await self._backend(request).apply(AclSet(policy, cas_index=cas_index))
         if not require_applied(result):
             return json_response(value=False)
         assert isinstance(result, Applied)

@@ -23,7 +23,7 @@ def note_local_write(api: Api) -> None:
         text = f"this applies only in {found.get('Datacenter')}; write with -datacenter={primary} for all datacenters"
         click.echo(f"Note: {text}", err=True)
         own = api.aside("/v1/operator/replication")
-        overruled = cast(list[dict[str, str]], own.get("Overruled", []) if isinstance(own, dict) else [])
+        overruled = cast(list[dict[str, str]], own["Overruled"] if isinstance(own, dict) else [])
         for text in shortened((row["Text"] for row in overruled), _OVERRULED_MAX):
             click.echo(printable(f"Overruled: {text}"), err=True)
     elif found:

@@ -141,7 +141,7 @@ def _print_overrides(found: _Status) -> None:
         click.echo("Local overrides:")
         rows = [(*_display_name(one), "identical" if one["Identical"] else "different") for one in found["Overrides"]]
         print_table(("Kind", "Name", "Contents"), rows)
-    for overruled in found.get("Overruled", ()):  # an agent of PREVIOUS has no such field
+    for overruled in found["Overruled"]:
         click.echo(f"Overruled: {printable(overruled['Text'])}")
 
 

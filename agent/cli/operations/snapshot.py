@@ -6,7 +6,7 @@ from collections.abc import Collection, Iterator
 from contextlib import contextmanager
 from io import BytesIO
 from pathlib import Path
-from typing import IO, TYPE_CHECKING, NoReturn, cast
+from typing import IO, TYPE_CHECKING, NoReturn
 
 import click
 
@@ -18,9 +18,7 @@ from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.operations.backup_files import KEY_PATH, access_report, keyring_flag, open_archive, recovery_key_flag
 from agent.cli.security.agent_tls import ACL_MODE, TLS, acl_summary, rows_of
 from agent.common.parsing.user_files import ARCHIVE_BYTES_MAX
-from mesh.agent_levels import PREVIOUS
 from mesh.errors import ProtocolError, Refused
-lazy from agent.cluster.gossip.servers import SERVER_ROLE, agent_level
 
 if TYPE_CHECKING:
     from agent.server.backups.snapshot_archive import ArchiveMeta
@@ -83,15 +81,9 @@ def save(*, file: Path, facts: str, unencrypted: bool = False, **_: object) -> N
         advice = "" if is_readable else " To verify the file, run `mesh snapshot verify` with that key."
         click.echo(f"The file opens only with the recovery key, which `mesh snapshot key` prints.{advice}", err=True)
     elif not unencrypted:
-        step = f"upgrade all servers, and {_CREATE_KEY}" if _has_previous_server(api) else _CREATE_KEY
         click.echo(
-            f"Note: the file has tokens and private keys in clear text. To encrypt later ones, {step}.", err=True
+            f"Note: the file has tokens and private keys in clear text. To encrypt later ones, {_CREATE_KEY}.", err=True
         )
-
-
-def _has_previous_server(api: Api) -> bool:
-    members = (cast(dict[str, str], member["Tags"]) for member in rows_of(api.aside("/v1/agent/members")))
-    return any(tags.get("role") == SERVER_ROLE and agent_level(tags) == PREVIOUS.level for tags in members)
 
 
 def _filename_parts(api: Api, wanted: Collection[str]) -> Iterator[str]:
@@ -221,7 +213,7 @@ def restore(*, file: Path, recovery_key: str = "", revert_access: bool = False, 
     before = api.aside(ACL_MODE)
     params = {"report": ""} | ({"revert-access": ""} if revert_access else {})
     report = api.call("PUT", "/v1/snapshot", params, body=data).json()
-    kept = report.get("Kept", ())  # an agent of PREVIOUS omits it
+    kept = report["Kept"]
     click.echo("Restored snapshot")
     click.echo(access_report(report["Returned"], report["Withheld"], kept), err=True)
     if (kept or report["Withheld"]) and not revert_access:

@@ -14,7 +14,6 @@ from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.service_mesh.resources import VALIDATION_S_MAX, print_changes
 from agent.common.definitions.resources import read_resources
-from mesh.agent_levels import PREVIOUS
 from mesh.model.config.config_entry import CLUSTER_DEFAULTS, GENERAL_KINDS, ConfigEntry
 from mesh.model.config.ownership import INITIAL_KEY, MIGRATED_KEY
 from mesh.names import fold
@@ -94,8 +93,6 @@ def _row(key: str, entries: dict[str, dict[str, Any]]) -> tuple[str, str, str, s
         if not keeps_default(key, value) and (kind != _KIND or value != default):
             is_migrated = key == _PROTOCOL and _has_migrated_protocol(entry)
             return key, _shown(key, value), f"{kind} (from the upgrade)" if is_migrated else kind, _shown(key, default)
-    if key == _PROTOCOL and not (entries[_KIND].get("Config") or {}).get(key):
-        return key, "tcp", f"servers of {PREVIOUS.name}", _shown(key, default)
     return key, _shown(key, default), "built in", _shown(key, default)
 
 

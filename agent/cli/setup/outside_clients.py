@@ -17,8 +17,6 @@ from agent.cli.common.client import Api, CallFailed
 from agent.cli.common.output import printable
 from agent.common.http.api_basics import segment
 from agent.system.net.socket_table import SocketRow, tcp_connections
-from agent.upgrade.members import is_upgraded
-from mesh.agent_levels import PREVIOUS
 from mesh.errors import format_list
 from mesh.model.host_workloads import UNIT_ADDRESS
 
@@ -57,15 +55,13 @@ def connected_clients(api: Api, ports: Collection[int], is_admitted: Callable[[s
 def unprepared_peers(api: Api, service: str, callers: Iterable[str]) -> Iterator[str]:
     """Yield the instances that a unit's other ports would admit, but that cannot call those through the mesh."""
     own = api.attempt("GET", "/v1/agent/self").json()["Config"]["NodeName"]
-    older = {member["Name"] for member in _members(api) if not is_upgraded(member["Tags"])}
     for name in dict.fromkeys((service, *callers)):
         listed, meshed = (
             {row["Node"] for row in api.attempt("GET", f"/v1/catalog/{kind}/{segment(name)}").json()} - {own}
             for kind in ("service", "connect")
         )
-        for hosts, reason in ((listed - meshed, "has no sidecar"), (meshed & older, f"has Mesh {PREVIOUS.name}")):
-            if hosts:
-                yield f"its other ports: {name} on {format_list(sorted(hosts), _NAMED_MAX)}, which {reason}"
+        if hosts := listed - meshed:
+            yield f"its other ports: {name} on {format_list(sorted(hosts), _NAMED_MAX)}, which has no sidecar"
 
 
 def _members(api: Api) -> list[dict[str, Any]]:

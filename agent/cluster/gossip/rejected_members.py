@@ -1,7 +1,8 @@
 """The agents that were rejected as too old, so that a server also rejects their RPC calls.
 
-Such an agent can still find the servers through a member of `PREVIOUS`, which admits agents of any release. An RPC
-connection has no release, so the caller is recognized by the name in its certificate, or else by its address.
+Such an agent can still find the servers through a member of the release before this one, which admits its own
+predecessor. An RPC connection has no release, so the caller is recognized by the name in its certificate, or else by
+its address.
 """
 
 import logging

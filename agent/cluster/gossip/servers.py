@@ -36,8 +36,6 @@ CLOCK_TAG = "clock"  # the seconds by which the host's clock is behind the clust
 REPLICA_TAG = "read_replica"  # servers: "1" on a read replica
 NOTIFY_TAG = "notify"  # see `mesh.diagnosis.notifications`
 _NONVOTER_TAG = "nonvoter"  # Consul sets both tags
-REPLICA_SUPPORT_TAG = "ft_rr"  # servers: always "1", or a read replica of PREVIOUS would not follow them
-SUBSCRIPTIONS_TAG = "ft_sub"  # servers: always "1", or the clients of PREVIOUS would not subscribe
 PEERING_PORT_TAG = "grpc_tls_port"  # servers: the port on which they accept peers, once they listen
 EXTERNAL_TAG = "ext"  # servers: the RPC address for agents outside their network, as host:port
 LINKS_TAG = "links"  # servers: "1" while they know linked members (mesh.gossip.links)
@@ -79,7 +77,6 @@ def server_tags(
 ) -> dict[str, str]:
     """Return a server's gossip tags, with Consul's tag names. A read replica does not advertise `expect`."""
     tags = {"role": SERVER_ROLE, "port": str(rpc_port), "raft_vsn": "3", FORMATS_TAG: str(LEVEL)}
-    tags[REPLICA_SUPPORT_TAG] = tags[SUBSCRIPTIONS_TAG] = "1"
     if is_replica:
         tags[REPLICA_TAG] = tags[_NONVOTER_TAG] = "1"
     elif expect:

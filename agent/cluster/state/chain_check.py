@@ -372,10 +372,7 @@ async def stored_entries(backend: Backend, options: ReadOptions | None = None) -
 
 async def entries_of_kinds(backend: Backend, kinds: tuple[str, ...], options: ReadOptions) -> dict[Key, ConfigEntry]:
     """Read the config entries of several kinds, other than intentions."""
-    if not options.min_index and (entries := (await backend.read(ListConfigEntries("", kinds), options)).value):
-        return by_name(entries)
-    results = [await backend.read(ListConfigEntries(kind), options) for kind in kinds]  # the server may be of PREVIOUS
-    return by_name(entry for result in results for entry in result.value)
+    return by_name((await backend.read(ListConfigEntries("", kinds), options)).value)
 
 
 async def read_qualified_namespaces(backend: Backend) -> Namespaces:

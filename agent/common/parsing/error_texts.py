@@ -74,12 +74,6 @@ def missing_permission(text: str) -> str:
     return found[1] if found else ""
 
 
-def retry_after_s(text: str) -> int | None:
-    """Return the delay in an OverBudget error from a server of PREVIOUS, or None for any other message."""
-    found = re.fullmatch("the agent is overloaded and .*; retry in ([0-9]{1,4}) s", text)
-    return int(found[1]) if found else None
-
-
 def cause_of_join_rejection(text: str) -> Cause:
     """Return the cause of a gossip error message from memberlist or Consul."""
     if re.search("decrypt|encrypt", text):

@@ -149,7 +149,7 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
     The ID is a random secret, which a server reveals only to callers that were authorized for exactly these rows.
 
     At the start, a reader that stores the list sets `known` to the version that it has, which may be empty
-    (`agent.common.rpc.list_changes`). A server of PREVIOUS ignores that.
+    (`agent.common.rpc.list_changes`).
     """
 
     result_id: bytes = b""
@@ -160,13 +160,12 @@ class Part(msgspec.Struct, frozen=True, array_like=True):
 class ReadResponse(msgspec.Struct, frozen=True, omit_defaults=True):
     """The response to a ReadCall. `value` is the query's result, in bytes because its type depends on the query.
 
-    For a list that is sent in parts, `value` holds the rows from position `start`, and `rest` names the next part.
+    For a list that is sent in parts, `value` holds the rows of the requested part, and `rest` names the next part.
     With `kept`, it holds the rows between so many at the start and at the end of the version that the reader knows.
     """
 
     value: bytes
     meta: ReadMeta
-    start: int = 0  # only the agents of PREVIOUS read it
     rest: Part | None = None
     version: bytes = b""  # of the whole list
     kept: tuple[int, int] | None = None
@@ -221,7 +220,6 @@ class SignLeafCall(LeaderCall[IssuedLeaf], frozen=True, tag="sign_leaf", omit_de
     namespace: str = ""
     service_account: str = ""
     with_dns_names: bool = False  # the names in the config entry of the gateway that the CSR is for
-    renews_early: bool = False  # always sent as true, because the servers of PREVIOUS read it
     server: str = ""  # the node name of a server that asks for itself; ignored from other agents
     registrants: Registrants | None = None  # without a `namespace`, the leader takes that from their grants
 
@@ -647,7 +645,7 @@ class ArchiveCall(LeaderCall[ArchivePart], frozen=True, tag="archive"):
     """A request for the part of the snapshot archive `archive_id` that starts at byte `offset`.
 
     If `archive_id` is empty, the leader (or any server, if `stale` is true) takes a new snapshot first. With
-    `encrypts`, it encrypts the archive if an operator has a recovery key. A server of `PREVIOUS` ignores that.
+    `encrypts`, it encrypts the archive if an operator has a recovery key.
     """
 
     repeatable: ClassVar[bool] = False
@@ -1137,7 +1135,6 @@ class LinkResponse(msgspec.Struct, frozen=True, kw_only=True):
     servers_digest: bytes = b""
     interval_s: float = 0.0
     member_count: int = 0
-    oldest_level: int = 0  # of all agents; only the linked members of PREVIOUS read it
     events: tuple[UserEventReceived, ...] = ()
     server_run: str = ""  # identifies the server's process, which has received `event_count` user events
     event_count: int = 0

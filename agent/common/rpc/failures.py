@@ -1,6 +1,5 @@
 """Conversion between exceptions and RPC Failure messages."""
 
-from agent.common.parsing.error_texts import retry_after_s
 from agent.common.rpc.frames import Failure
 from mesh import errors
 from mesh.errors import Code, LimitExceeded, MeshError, NotLeader, OverBudget, ProtocolError
@@ -30,7 +29,7 @@ _ERRORS: dict[str, type[MeshError]] = {
 def error_to_failure(request_id: int, error: MeshError) -> Failure:
     """Return the RPC Failure message that reports `error` to the caller of the request `request_id`."""
     leader_id = error.leader_id if isinstance(error, NotLeader) else None
-    if isinstance(error, OverBudget):  # the agents of PREVIOUS know it only by this kind and its text
+    if isinstance(error, OverBudget):  # sent as its base class, with the delay
         return Failure(request_id, LimitExceeded.__name__, str(error), None, error.code, error.retry_after_s)
     return Failure(request_id, type(error).__name__, str(error), leader_id, error.code)
 
@@ -45,8 +44,8 @@ def failure_to_error(failure: Failure, server: str) -> MeshError:
     if failure.kind == ProtocolError.__name__:  # a server of this release can decode every request
         text = f"the server at {server} runs an older version of Mesh, which does not know this request"
         return MeshError(f"{text}: upgrade it, then try again ({failure.text})", code=Code.SERVER_TOO_OLD)
-    if failure.kind == LimitExceeded.__name__ and (delay_s := failure.retry_after_s or retry_after_s(failure.text)):
-        return OverBudget(delay_s)
+    if failure.kind == LimitExceeded.__name__ and failure.retry_after_s:
+        return OverBudget(failure.retry_after_s)
     error = _ERRORS.get(failure.kind, MeshError)(failure.text)
     if failure.code != Code.OTHER:
         error.code = failure.code

@@ -106,12 +106,12 @@ class ResultSender:
     ) -> ReadResponse:
         value, end = await self._encode(rows, start)
         if end == len(rows):
-            return ReadResponse(value, meta, start)
+            return ReadResponse(value, meta)
         if held is None:
             held = self._held.get(id(rows)) or _HeldResult(secrets.token_bytes(16), rows)
             for key in (id(rows), held.result_id):
                 self._held.put(key, held, max(len(rows), _HELD_ROWS_MIN) // 2)
-        return ReadResponse(value, meta, start, Part(held.result_id, end))
+        return ReadResponse(value, meta, Part(held.result_id, end))
 
     def _encode(self, rows: Sequence[object], start: int) -> Awaitable[tuple[bytes, int]]:
         key = id(rows), start

@@ -6,10 +6,9 @@ from typing import Final
 
 import msgspec
 
-from agent.cluster.gossip.servers import SERVER_ROLE, agent_level
+from agent.cluster.gossip.servers import SERVER_ROLE
 from agent.diagnosis.checks.cluster import Health, Member, list_names
 from agent.diagnosis.checks.expiry import format_span
-from mesh.agent_levels import PREVIOUS
 from mesh.diagnosis import kinds
 from mesh.diagnosis.declaration import Level
 from mesh.diagnosis.finding import Finding
@@ -113,7 +112,7 @@ def check_recovery_key(servers: Sequence[ServerBackups]) -> Iterator[Finding]:
         yield Finding.of(kinds.NO_RECOVERY_KEY, text, "run `mesh snapshot key -create` on a server")
 
 
-def check_backups(servers: Sequence[ServerBackups], now: datetime, members: Sequence[Member] = ()) -> Iterator[Finding]:
+def check_backups(servers: Sequence[ServerBackups], now: datetime) -> Iterator[Finding]:
     """Check that scheduled backups succeed and would continue under another leader. Yield nothing if none are set."""
     scheduled = [one for one in servers if one.path]
     if not scheduled:
@@ -140,21 +139,16 @@ def check_backups(servers: Sequence[ServerBackups], now: datetime, members: Sequ
                 yield Finding.of(kinds.BACKUP_OVERDUE, f"overdue: {text}", fix, node_ref(server.node))
             else:
                 yield Finding.of(kinds.BACKUPS_OK, text)
-    unscheduled = [one for one in servers if not one.path and not one.query_error]
-    previous = {member.name for member in members if agent_level(member.tags) == PREVIOUS.level}
-    if names := [one.node for one in unscheduled if one.node in previous]:
-        text = f"not scheduled on {list_names(names)}, because {PREVIOUS.name} has no default for that"
-        fix = "upgrade all servers"
-        yield Finding.of(kinds.BACKUPS_UNSCHEDULED, text, fix, *node_refs(names), level="ok", qualifier="upgrade")
-    if others := [one for one in unscheduled if one.node not in previous]:
-        text = f"not scheduled on {list_names([one.node for one in others])}: backups stop while such a server leads"
+    if unscheduled := [one for one in servers if not one.path and not one.query_error]:
+        names = [one.node for one in unscheduled]
+        text = f"not scheduled on {list_names(names)}: backups stop while such a server leads"
         fix = "remove the empty snapshot_agent.local_storage.path there, or set data_dir, and restart the agent"
         yield Finding.of(
             kinds.BACKUPS_UNSCHEDULED,
             text,
             fix,
-            *node_refs(server.node for server in others),
-            level="failure" if any(one.leader for one in others) else "warning",
+            *node_refs(names),
+            level="failure" if any(one.leader for one in unscheduled) else "warning",
         )
     for server in servers:
         if server.query_error:

@@ -227,8 +227,7 @@ def _check_agent(queries: AgentQueries) -> Iterator[Finding]:
 
 
 def _check_servers(queries: AgentQueries) -> Iterator[Finding]:
-    members = queries.cached("/v1/agent/members", tuple) or ()
-    look = partial(servers.check_backups, now=datetime.now(UTC), members=members)
+    look = partial(servers.check_backups, now=datetime.now(UTC))
     yield from queries.evaluate("cluster", "/v1/operator/backups", tuple[servers.ServerBackups, ...], look)
     backups = queries.cached("/v1/operator/backups", tuple) or ()
     yield from servers.check_recovery_key(backups)

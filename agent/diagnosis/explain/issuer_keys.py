@@ -21,7 +21,7 @@ _NOT_REPORTED: Final = "; no proxy has reported its keys, and only a proxy may f
 class IssuerKeys:
     """The keys of proxies, each requested once from its host.
 
-    If no proxy reports a source, it is fetched directly, as a new proxy or one of PREVIOUS would. Only the sources in
+    If no proxy reports a source, it is fetched directly, as a new proxy would. Only the sources in
     `fetchable` are: a caller must not choose the URLs and files that the agent opens.
     """
 

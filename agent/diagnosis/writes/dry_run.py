@@ -236,8 +236,7 @@ async def _primarys_and_written(
         WILDCARD,
         *map(fold, (*proposal.destinations, *proposal.affected, *(rule.destination for rule in current))),
     }
-    # A server of PREVIOUS lists its own intentions too.
-    primarys = [rule for rule in listed if rule.is_replicated and fold(rule.destination) in visible]
+    primarys = [rule for rule in listed if fold(rule.destination) in visible]
     if not primarys:
         return (), current
     written = (await backend.read(ListIntentions(as_written=True), ReadOptions())).value

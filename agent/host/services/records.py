@@ -40,7 +40,6 @@ class ServiceRecord(msgspec.Struct, frozen=True, kw_only=True):
     used_at_s: float
     token: str = ""
     instances: tuple[InstanceRecord, ...] = ()
-    ports: tuple[int, ...] = ()  # only for PREVIOUS, which requires the field
 
     def __repr__(self) -> str:
         return f"ServiceRecord({self.sidecar.service!r})"

@@ -73,7 +73,6 @@ from mesh.gossip.admission import Admission as Networks
 from mesh.gossip.links import is_linked
 from mesh.gossip.members import Member
 from mesh.model.command import AclDelete, AgentKeySet, AgentTlsSet, Applied, Command, CommandResult, Deregister
-from mesh.model.formats import Level
 from mesh.model.security.agent_tls import (
     APPROVAL_S,
     Admission,
@@ -202,7 +201,7 @@ class AgentAuthority:
             first = replace(state, host_tokens=is_secure)
             if is_secure:
                 first = replace(first, required=True, servers_by_token=True, clients_by_token=True)
-            elif self._has_admission:
+            else:
                 open_until_s = self._runtime.unix_time_s() + self._config.admission_period_s
                 first = replace(first, admission=Admission(open_until_s=open_until_s))
             return state if state.roots else replace(first, roots=(self._new_root(None),))
@@ -215,11 +214,6 @@ class AgentAuthority:
     def has_cluster(self) -> bool:
         """True if this server knows an agent CA, from its log or from its last run."""
         return bool(self._store.agent_tls.roots or self._port.trust.roots)
-
-    @property
-    def _has_admission(self) -> bool:
-        """True unless a server of `PREVIOUS` remains, which could not store that state."""
-        return self._store.formats >= Level.ONE_SET_OF_DEFAULTS
 
     def _keys(self) -> Sequence[bytes]:
         generated = self._store.agent_tls.admission.gossip_key  # a moment before this server's keyring has it
@@ -781,12 +775,11 @@ class AgentAuthority:
                 "Their logs show why; `mesh tls status` lists them all"
             )
         servers, clients = action.servers_by_token, action.clients_by_token
-        keeps_open = self._has_admission and not action.required
         await self.change(
             lambda state: replace(
                 state,
                 required=action.required,
-                admission=replace(state.admission, kept_open_by="command" if keeps_open else ""),
+                admission=replace(state.admission, kept_open_by="" if action.required else "command"),
                 servers_by_token=state.servers_by_token if servers is None else servers,
                 clients_by_token=state.clients_by_token if clients is None else clients,
                 host_tokens=state.host_tokens if action.host_tokens is None else action.host_tokens,

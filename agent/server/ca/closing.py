@@ -21,7 +21,6 @@ from mesh.errors import MeshError
 from mesh.gossip.events import GossipEvent
 from mesh.gossip.members import Member
 from mesh.model.check import SERF_HEALTH_ID
-from mesh.model.formats import Level
 from mesh.model.security.agent_tls import APPROVAL_S, Admission, AgentTls, Approval, Stage
 from mesh.names import fold
 from mesh.state.store import Store
@@ -38,10 +37,9 @@ RETRY_S: Final = 1.0
 def members_to_upgrade(store: Store, members: Sequence[Member]) -> tuple[str, ...]:
     """Return the nodes that may be unable to obtain a generated gossip key.
 
-    A server that has just started knows few members, so the catalog's agents count too. So do the members that have
-    left, because an agent of `PREVIOUS` leaves whenever it restarts.
+    The catalog's agents count until gossip shows their release. After a start with old data, they may be too old.
     """
-    upgraded = {fold(member.name) for member in members if (agent_level(member.tags) or 0) > PREVIOUS.level}
+    upgraded = {fold(member.name) for member in members if (agent_level(member.tags) or 0) >= PREVIOUS.level}
     catalog = store.catalog
     agents = (node.node for key, node in catalog.nodes.items() if (key, fold(SERF_HEALTH_ID)) in catalog.checks)
     return tuple(sorted(name for name in {*agents, *(one.name for one in members)} if fold(name) not in upgraded))
@@ -85,8 +83,6 @@ class Closing:
                 await trio.sleep(RETRY_S)
 
     async def _close(self) -> None:
-        while self._store.formats < Level.ONE_SET_OF_DEFAULTS:
-            await self._wait()
         if self._store.agent_tls.admission.kept_open_by != "command":
             reason = "setting" if self._config.open_admission else ""
             await self._update(lambda admission: replace(admission, kept_open_by=reason))

@@ -35,7 +35,6 @@ from mesh.ca.rotation import (
 from mesh.ca.settings import CaSettings, read_settings, without_key
 from mesh.errors import LimitExceeded, MeshError, NoLeader, PermissionDenied, Refused
 from mesh.model.command import Applied, CaRootsSet, Command, CommandResult, Rejected
-from mesh.model.formats import Level
 from mesh.model.security.acl import AclToken
 from mesh.model.security.ca import BACKDATE_S, OUTAGE_TOLERANCE, OWN_KEY, CaConfig, CaRoot, IssuedLeaf
 from mesh.proxy.workers.sync_status import NodeProxies, proxies_lacking_root, proxies_trusting_other_roots
@@ -313,8 +312,7 @@ class CertificateAuthority:
         rows, now_s = self._state.roots.rows, self._runtime.unix_time_s()
         kept = without_expired(without_expired_roots(rows, now_s=now_s), now_s)
         kept = tuple(with_reduced_bound(root, self._settings(), now_s) for root in kept)
-        if self._state.formats >= Level.ONE_SET_OF_DEFAULTS:  # a leader of PREVIOUS has no default tolerance
-            kept = tuple(with_tolerance(root, self._settings()) for root in kept)
+        kept = tuple(with_tolerance(root, self._settings()) for root in kept)
         if with_unmarked_expiry(self._state, kept, now_s) != rows:
             await self._write(kept, None, self._state.roots.changed_at)
         if len(kept) < len(rows):

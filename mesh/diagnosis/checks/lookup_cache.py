@@ -12,7 +12,7 @@ _MIB: Final = 1024 * 1024
 
 
 def check_lookup_cache(statistics: Mapping[str, str]) -> Iterator[Finding]:
-    """Check the `discovery` section of /v1/agent/self, which an agent of PREVIOUS lacks."""
+    """Check the `discovery` section of /v1/agent/self."""
     if not (capacity_bytes := int(statistics.get("capacity_bytes", 0))):
         return
     ratio = int(statistics["used_bytes"]) / capacity_bytes

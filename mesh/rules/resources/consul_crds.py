@@ -139,7 +139,7 @@ def config_entry_of(
 
 
 def _namespace_entry(namespace: str, spec: Json) -> str:
-    """Return the entry for all Services of a namespace. It only allows, because an agent of PREVIOUS ignores it."""
+    """Return the entry for all Services of a namespace. It can only allow."""
     advice = "an intention for a whole namespace can only allow; restrict its callers with an AuthorizationPolicy"
     if not _LABEL.fullmatch(namespace):
         raise InvalidField("spec.destination.namespace", "it is not the name of a namespace")

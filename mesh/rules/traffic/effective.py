@@ -164,7 +164,7 @@ def general_settings(entries: Entries) -> dict[str, Sourced[object]]:
     """Return the proxy settings of the whole mesh: those of proxy-defaults, and otherwise those of cluster-defaults.
 
     A mesh-wide `tcp` declares no service's protocol, so a port's name or a rule that needs HTTP overrides it. It is
-    left out here. Every cluster stores the built-in `auto`, so only the state of `PREVIOUS` has no protocol at all.
+    left out here. Every cluster stores the built-in `auto`, so only a state that is not migrated yet has no protocol.
     """
     found: dict[str, Sourced[object]] = {}
     for entry in filter(None, (entries.get(CLUSTER_DEFAULTS), entries.get(PROXY_DEFAULTS))):

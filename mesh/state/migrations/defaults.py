@@ -1,8 +1,8 @@
 """The defaults of clusters that stored their own.
 
-Up to 0.9.0, a setting that neither cluster-defaults nor proxy-defaults had kept its value of 0.1.0. Agents of
-`PREVIOUS` still read it so. The entry cluster-defaults therefore always has the built-in values, and a cluster in
-which neither entry has a protocol is not migrated yet.
+Up to 0.9.0, a setting that neither cluster-defaults nor proxy-defaults had kept its value of 0.1.0. The entry
+cluster-defaults therefore always has the built-in values, and a cluster in which neither entry has a protocol is not
+migrated yet.
 """
 
 from collections.abc import Mapping
@@ -54,7 +54,7 @@ _SETTINGS: Final = frozenset(_SETTING_NAMES.split())
 
 
 def migrate_key_case(store: Tables, index: int, changed: set[WatchKey]) -> None:
-    """Put the keys in lower case, where agents of `PREVIOUS` read them too. Replicas follow the primary."""
+    """Put the keys in lower case. Replicas follow the primary."""
     for entry in filter(None, (store.config.get(*key) for key in (CLUSTER_DEFAULTS, PROXY_DEFAULTS))):
         if not entry.is_replicated and (migrated := with_lower_case_keys(entry)) != entry:
             store.config.rewrite(migrated, index, changed)
@@ -98,10 +98,10 @@ def migrate_defaults(store: Tables, index: int, changed: set[WatchKey]) -> None:
 
 
 def complete_defaults(store: Tables, index: int, changed: set[WatchKey]) -> None:
-    """Add the built-in values to cluster-defaults after a write or a deletion, for the agents of `PREVIOUS`."""
+    """Add the built-in values to cluster-defaults after a write or a deletion. Logs replay this."""
     cluster, primarys = store.config.get(*CLUSTER_DEFAULTS), store.replicas.rows.get(CLUSTER_DEFAULTS)
     if store.replicas.state.is_enabled and not _protocol(primarys.entry if primarys else None):
-        migrate_defaults(store, index, changed)  # the primary still runs PREVIOUS
+        migrate_defaults(store, index, changed)  # the primary is not migrated yet
     elif cluster is None or not cluster.is_replicated:
         _store(store, _completed(cluster), index, changed)
 

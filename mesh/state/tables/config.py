@@ -6,12 +6,11 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from mesh.errors import Refused
-from mesh.model.config.config_entry import CLUSTER_DEFAULTS, PROXY_DEFAULTS, RESOURCE, ConfigEntry
+from mesh.model.config.config_entry import RESOURCE, ConfigEntry
 from mesh.model.config.scopes import scopes_of
 from mesh.model.equality import strictly_equal
 from mesh.model.security.private_keys import HIDDEN_KEY, private_key_of, with_private_key, without_private_key
 from mesh.names import fold
-from mesh.proxy_settings import ProxySettings
 from mesh.state.migrations.resources import plain_entry
 from mesh.state.validation import PROXY_KINDS, require_config_entry, require_resource
 from mesh.state.watch import WatchKey, config_key, config_kind_key, config_scope_key
@@ -20,7 +19,6 @@ EntryKey = tuple[str, str]  # kind, case-folded name
 
 # The kinds that route calls to a service, even one without instances.
 ROUTING_KINDS = ("service-resolver", "service-router", "service-splitter", "service-traffic")
-_PROTOCOL = ProxySettings.protocol.key
 _LIST_EDITS_MAX = 16  # for more changes in one write, sorting a cached list again is cheaper than editing it
 
 
@@ -203,9 +201,7 @@ class ConfigTable:
                     self._scopes.setdefault(one, set()).add(key)
         found = self._scope_lists.get(scope, ())
         if not found and scope in self._scopes:  # empty scopes are not cached, because a caller can name any
-            rows = {key: self.rows[key] for key in self._scopes[scope]}
-            _leave_out_tcp(rows)
-            found = self._scope_lists[scope] = tuple(rows[key] for key in sorted(rows))
+            found = self._scope_lists[scope] = tuple(self.rows[key] for key in sorted(self._scopes[scope]))
         return found
 
     def entry_index(self, kind: str, name: str) -> int:
@@ -252,19 +248,6 @@ class ConfigTable:
         end = start + (start < len(found) and _folded_name(found[start]) == name)
         row = self.rows.get(key)
         self._lists[kind] = (*found[:start], *(() if row is None else (row,)), *found[end:])
-
-
-def _leave_out_tcp(rows: dict[EntryKey, ConfigEntry]) -> None:
-    """Leave a mesh-wide `tcp` out of the entries that proxies get. No protocol means the same to them.
-
-    Agents of `PREVIOUS` would take it for every service's declaration, and stop following the routes that imply HTTP.
-    """
-    general = (rows[key] for key in (PROXY_DEFAULTS, CLUSTER_DEFAULTS) if key in rows)
-    configs = {entry.key: config for entry in general if isinstance(config := entry.body.get("Config"), dict)}
-    if str(next(filter(None, (config.get(_PROTOCOL) for config in configs.values())), "")).lower() == "tcp":
-        for key, config in configs.items():
-            kept = {name: value for name, value in config.items() if name != _PROTOCOL}
-            rows[key] = replace(rows[key], body={**rows[key].body, "Config": kept})
 
 
 def _folded_name(entry: ConfigEntry) -> str:

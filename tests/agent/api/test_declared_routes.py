@@ -62,6 +62,4 @@ def test_released_routes_keep_their_permissions():
     released = json.loads(run_in_release(RELEASES[-1], script))
     assert len(released) > 200
     changed = {(*key,): former for key, former in released if json.dumps(PERMISSIONS[*key]) != json.dumps(former)}
-    # The agent filters this list itself, so that it includes a team's own resources. It needs the same permission.
-    assert [*changed] == [("GET", "/v1/config")]
-    assert json.dumps(PERMISSIONS["GET", "/v1/config"].needs) == json.dumps(changed["GET", "/v1/config"][0])
+    assert changed == {}

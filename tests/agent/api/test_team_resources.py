@@ -778,8 +778,8 @@ async def test_a_large_config_entry_is_authorized_before_it_is_validated(send):
 
 
 RELEASED_LIMITS = """
-from agent.interfaces.api.service_mesh.resources import TEAM_BYTES_MAX
-from mesh.traffic.expansion import DESTINATIONS_MAX
+from agent.api.service_mesh.resources import TEAM_BYTES_MAX
+from mesh.rules.traffic.expansion import DESTINATIONS_MAX
 print(TEAM_BYTES_MAX, DESTINATIONS_MAX)
 """
 RELEASED_READER = """

@@ -37,7 +37,7 @@ from agent.host.services.records import ServiceRecords
 from agent.host.sidecars.rule_index import RuleIndex
 from agent.system.journal import Journal
 from agent.system.runtime import Runtime
-from mesh.proxyconfig.gateway_settings import is_managed
+from mesh.proxyconfig.gateways.gateway_settings import is_managed
 async def main(folder, owner):
     state = LocalState("host1", Runtime(), data_dir=folder)
     stored = StoredInputs(journal=Journal(folder / "service-records", owner))
@@ -103,7 +103,8 @@ async def test_a_recorded_host_keeps_its_registrations_and_the_ports_of_its_reco
     records = [msgspec.msgpack.decode(value) for key, value in values.items() if key.startswith(b"service ")]
     migrate(folder, node_id)
     assert {service.service_id for service in (await restored(folder)).services()} == services
-    assert (await loaded_records(folder, node_id)).ports() - {0} == {port for one in records for port in one["ports"]}
+    ports = {port for one in records for port in one["ports"] or (instance["port"] for instance in one["instances"])}
+    assert (await loaded_records(folder, node_id)).ports() - {0} == ports - {0}
     assert RuleIndex(folder / "rule-index").is_stored
     assert not (folder / "proxy-configs").exists()
 
@@ -122,7 +123,7 @@ async def test_the_previous_release_reads_the_files_after_a_rollback(tmp_path):
     migrate(folder, node_id)
     state, records = await restored(folder), await loaded_records(folder, node_id)
     await state.add_service(GATEWAY)
-    rewritten = {f"service {name}".encode(): encode(replace(one, ports=())) for name, one in records.by_name.items()}
+    rewritten = {f"service {name}".encode(): encode(one) for name, one in records.by_name.items()}
     journal(folder, node_id).rewrite(rewritten)
     output = run_in_release(RELEASES[-1], READ_FILES.format(str(folder), journal_owner(node_id, NODE, "dc1")))
     assert json.loads(output) == {

@@ -68,10 +68,10 @@ async def test_old_data_opens_while_a_server_is_missing_and_is_migrated_when_it_
             store = first.cluster.store
             assert await first.write(KvSet("k"))
             await until(lambda: store.agent_tls.roots)
-            assert (store.formats, store.config.get(*CLUSTER_DEFAULTS)) == (PREVIOUS.formats, None)
+            assert store.formats == PREVIOUS.formats
+            assert store.config.get(*CLUSTER_DEFAULTS)
             await cluster.start_server("c", tmp_path / "c")
             await until(lambda: all(one.cluster.store.formats == LEVEL for one in cluster.servers()))
-            assert store.config.get(*CLUSTER_DEFAULTS)
 
 
 async def test_a_new_command_is_rejected_while_a_server_of_the_previous_release_is_a_member(monkeypatch):

@@ -68,11 +68,6 @@ def test_a_cluster_without_defaults_gets_them_and_keeps_tcp_as_a_setting():
     assert protocols(store) == {"auto"}
 
 
-def test_proxies_do_not_get_the_migrated_protocol_as_a_declaration():
-    served = [entry.body["Config"] for entry in upgraded(old_store()).config.in_scope(MESH_WIDE)]
-    assert served == [{key: value for key, value in STORED_DEFAULTS.items() if key != "protocol"}, {}]
-
-
 def test_a_new_cluster_is_not_migrated():
     assert upgraded(Store()).config.rows == {}
 

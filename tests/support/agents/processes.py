@@ -244,7 +244,7 @@ class AgentProcess:
         return json.loads(self.get("/v1/agent/members") or b"[]")
 
     def gossip_key(self) -> str:
-        """Wait until the cluster has closed, and return its key. A new agent of the previous release needs that."""
+        """Wait until the cluster has closed, and return its key."""
         wait_until(lambda: json.loads(self.get("/v1/operator/tls") or b"{}").get("GossipEncrypted"))
         pools = json.loads(wait_until(lambda: self.get("/v1/operator/keyring?local-only=true")))
         return next(iter(pools[0]["PrimaryKeys"]))

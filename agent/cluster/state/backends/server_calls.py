@@ -59,9 +59,7 @@ class RpcBackend(ABC):
     ) -> IssuedLeaf:
         """Have the leader sign the CSR of a leaf certificate."""
         return await self.ask(
-            SignLeafCall(
-                csr_der, namespace, service_account, with_dns_names, renews_early=True, registrants=registrants
-            )
+            SignLeafCall(csr_der, namespace, service_account, with_dns_names, registrants=registrants)
         )
 
     async def leader_address(self) -> str:

@@ -16,7 +16,6 @@ from agent.common.rpc.calls import (
     KeyringCall,
     ListServers,
     OperatorCall,
-    Part,
     PlacesCall,
     ReadCall,
     RenewSessionCall,
@@ -29,8 +28,6 @@ from agent.common.rpc.calls import (
 from mesh.model.command import Applied, KvDelete
 from mesh.model.query import GetCaRoots, ReadOptions
 from mesh.model.security.ca import CaConfig
-from tests.support.host.needs import needs_history
-from tests.tools.record_release import RELEASES, run_in_release
 
 KV_DELETE = {"type": "KvDelete", "key": "k", "recurse": False, "cas_index": None}
 DEFAULTS = {"min_index": 0, "wait_s": 300.0, "consistency": "default", "max_stale_s": None}
@@ -94,19 +91,6 @@ def test_the_wire_format_of_calls_is_stable(call, fields):
     data = msgspec.msgpack.encode(fields)
     assert CALLS.encode(call) == data
     assert CALLS.decode(data) == call
-
-
-def test_a_read_of_the_previous_release_knows_no_version_of_its_list():
-    fields = {"type": "read", "query": {"type": "GetCaRoots"}, "options": DEFAULTS, "part": [b"", 0]}
-    assert CALLS.decode(msgspec.msgpack.encode(fields)).part == Part()
-
-
-@pytest.mark.slow
-@needs_history
-def test_the_previous_release_ignores_the_version_that_a_reader_knows():
-    script = "import sys; from agent.common.rpc.calls import *; print(CALLS.decode(sys.stdin.buffer.read()).part)"
-    call = ReadCall(GetCaRoots(), ReadOptions(), part=Part(known=b"version"))
-    assert run_in_release(RELEASES[-1], script, CALLS.encode(call)) == b"Part(result_id=b'', start=0)\n"
 
 
 def test_only_calls_with_side_effects_are_at_most_once():

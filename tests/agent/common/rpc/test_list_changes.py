@@ -2,11 +2,10 @@
 
 import random
 
-import msgspec
 import pytest
 import trio
 
-from agent.common.rpc.calls import OWN, Part, ReadResponse
+from agent.common.rpc.calls import OWN, ReadResponse
 from agent.common.rpc.list_changes import VERSION_S
 from agent.common.rpc.result_parts import ResultReceiver, ResultSender
 from mesh.errors import ProtocolError
@@ -22,18 +21,17 @@ def entry(number, index=1):
 
 
 class Server:
-    """A server with a list. Unless it `has_versions`, it is of the previous release."""
+    """A server with a list."""
 
-    def __init__(self, count, *, has_versions=True):
+    def __init__(self, count):
         self.rows, self.sent_bytes = [entry(number) for number in range(count)], 0
-        self._sender, self._has_versions = ResultSender(), has_versions
+        self._sender = ResultSender()
 
     async def send(self, part):
         if part.result_id:
             response = await self._sender.following(part)
         else:
-            known = part.known if self._has_versions else None
-            response = await self._sender.first(QUERY, IndexedResult(tuple(self.rows), ReadMeta(1)), known)
+            response = await self._sender.first(QUERY, IndexedResult(tuple(self.rows), ReadMeta(1)), part.known)
         self.sent_bytes += len(response)
         return response
 
@@ -57,7 +55,7 @@ async def test_one_changed_row_costs_the_same_in_a_longer_list(count):
 
 
 async def test_every_reader_gets_the_current_rows_whichever_server_responds():
-    rng, servers = random.Random(1), [Server(200), Server(200), Server(200, has_versions=False)]
+    rng, servers = random.Random(1), [Server(200), Server(200)]
     receivers, rows = [ResultReceiver(), ResultReceiver()], servers[0].rows
     for index in range(2, 300):
         at = rng.choice((0, len(rows), rng.randint(0, len(rows))))
@@ -83,11 +81,3 @@ async def test_a_response_that_keeps_more_rows_than_the_reader_has_is_rejected()
 
     with pytest.raises(ProtocolError, match="keeps 1 and 0 rows of a list of 0"):
         await ResultReceiver().read(QUERY, OWN, send)
-
-
-def test_a_server_of_the_previous_release_decodes_a_request_with_a_version():
-    class FormerPart(msgspec.Struct, frozen=True, array_like=True):
-        result_id: bytes = b""
-        start: int = 0
-
-    assert msgspec.msgpack.decode(encode(Part(known=b"version")), type=FormerPart) == FormerPart()

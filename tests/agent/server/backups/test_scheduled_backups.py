@@ -19,14 +19,12 @@ from agent.common.config.values import BackupSchedule
 from agent.common.http.messages import ApiRequest
 from agent.common.http.params import Params
 from agent.common.telemetry import Metrics
-from agent.diagnosis.checks.cluster import Member
 from agent.diagnosis.checks.servers import ServerBackups, check_backups
 from agent.server.backups.archives import Captured
 from agent.server.backups.folder import BackupFolder
 from agent.server.backups.schedule import ScheduledBackups
 from agent.server.backups.snapshot_archive import ArchiveMeta, pieces, read_archive
 from agent.server.raft.leadership import Leadership
-from mesh.agent_levels import PREVIOUS
 from mesh.model.command import KvDelete, KvSet, RestoreChunk, RestoreEnd
 from mesh.raft.ready import LeadershipChanged
 from tests.support.agents.clusters import until, world
@@ -252,10 +250,3 @@ def reported(**changes: object) -> ServerBackups:
 )
 def test_check_reports_failing_overdue_and_partly_configured_backups(servers, age_s, levels):
     assert [one.level for one in check_backups(servers, datetime.fromtimestamp(START_S + age_s, UTC))] == levels
-
-
-def test_a_leader_without_backups_is_no_failure_until_it_is_upgraded():
-    members = [Member("s1", 1, {"level": str(PREVIOUS.level)})]
-    servers = [reported(path=""), reported(node="s2", leader=False)]
-    (finding,) = check_backups(servers, datetime.fromtimestamp(START_S, UTC), members)
-    assert (finding.level, finding.fix) == ("ok", "upgrade all servers")

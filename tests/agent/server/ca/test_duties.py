@@ -543,8 +543,6 @@ async def test_new_and_upgraded_clusters_tolerate_14_days_unless_the_operator_ha
     if "OutageTolerance" not in settings:
         earlier = replace(table.rows[0], outage_s=0.0, leaf_s_max=table.rows[0].leaf_s_max - table.rows[0].outage_s)
         await upgraded.apply(CaRootsSet(table.cluster_id, (earlier,), cas_index=table.changed_at))
-        await tend_for(upgraded, 1)
-        assert await extension_days(upgraded) == 0, "a leader of the previous release would not know the default"
     await upgraded.apply(FormatsBegin(LEVEL))
     await tend_for(upgraded, 1)
     assert await extension_days(upgraded) == days

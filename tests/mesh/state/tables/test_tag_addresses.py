@@ -4,11 +4,10 @@ from ipaddress import IPv4Address, IPv4Network
 
 import pytest
 
-from mesh.agent_levels import PREVIOUS
 from mesh.dns.virtual_names import virtual_address
 from mesh.model.catalog import Proxy, Service, ServicePort
 from mesh.model.command import Deregister, FormatsBegin, Register, VirtualIpsBegin
-from mesh.model.formats import LEVEL
+from mesh.model.formats import LEVEL, Level
 from mesh.state.tables.tag_addresses import HELD_MAX, VACANT_MAX
 from tests.mesh.state.address_log import NODE, Log, proxy
 from tests.support.state.datacenters import outcome
@@ -67,8 +66,8 @@ def test_a_small_range_gives_no_address_twice(network):
     assert log.addresses().keys() == {"pg", "web"}
 
 
-def test_a_tag_has_no_name_until_all_servers_are_upgraded():
-    log = cluster(proxy("pg", tags=("primary",)), proxy("api", tags=("v1",)), level=PREVIOUS.formats)
+def test_the_tags_of_old_data_get_their_names_in_the_migration():
+    log = cluster(proxy("pg", tags=("primary",)), proxy("api", tags=("v1",)), level=Level.ONE_SET_OF_DEFAULTS - 1)
     assert (lookup(log, "primary.pg"), lookup(log, "v1.api")) == ("", "")
     log.apply(FormatsBegin(LEVEL))
     assert (lookup(log, "primary.pg"), lookup(log, "v1.api")) == (tags(log)["primary"], tags(log, "api")["v1"])
