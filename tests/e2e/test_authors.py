@@ -190,10 +190,10 @@ def test_an_upgrade_fails_no_call_and_gives_the_key_only_to_the_application_with
     agent = AgentProcess("server", tmp_path, *flags, settings=settings, checkout=checkout(release))
     root, (to_bank, to_api, of_blog), statuses, is_done = Root(agent, ROOT), free_ports(3), [], threading.Event()
 
-    def enroll_all():
-        root.enroll("api", "api", Ports=[api.port], Address=api.address)
-        root.enroll("pay", "pay", Ports=[7501], Upstreams={host: to_bank, "api": to_api})
-        root.enroll("blog", "blog", Ports=[7502], Upstreams={host: of_blog})
+    def enroll_all():  # an agent of PREVIOUS needs JoinsRegistration
+        root.enroll("api", "api", Ports=[api.port], Address=api.address, JoinsRegistration=True)
+        root.enroll("pay", "pay", Ports=[7501], Upstreams={host: to_bank, "api": to_api}, JoinsRegistration=True)
+        root.enroll("blog", "blog", Ports=[7502], Upstreams={host: of_blog}, JoinsRegistration=True)
 
     def status_at(port):
         try:
