@@ -40,7 +40,8 @@ def _results(rows: Sequence[Row]) -> Iterator[str]:
         yield f"| `{row['job']}` | {' | '.join(cells)} | `{row['commit']}` |"
     passed = sum(row["result"] == "passed" for row in rows)
     total = _duration(sum(int(row["seconds"]) for row in rows))
-    yield f"\n{passed} of these {len(rows)} runs have passed. Their durations add up to {total}, but several run at a time.\n"
+    yield f"\n{passed} of these {len(rows)} runs have passed. Their durations add up to {total}."
+    yield "Several jobs run at a time, so the whole check takes less.\n"
 
 
 def _omissions(jobs: Sequence[str], rows: Sequence[Row]) -> Iterator[str]:

@@ -20,14 +20,10 @@ os.environ["MESH_CONTEXT"] = str(TESTS / "no-context.json")  # a developer's own
 os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # the tests' agents behave as on a host, also if CI runs in a pod
 os.environ["PATH"] = f"{TESTS.parent / '.tools/bin'}{os.pathsep}{os.environ['PATH']}"
 
-from agent.upgrade.change import RELEASE  # noqa: E402
 from tests.support.crashes import plugin as crash_plugin  # noqa: E402
 from tests.support.host import expected_failures, resume_plugin, seed_plugin, size_plugin  # noqa: E402
 from tests.support.host.clocks import simulated_clock  # noqa: E402
 from tests.support.sidecars.cluster_defaults import opposite_setting  # noqa: E402
-
-# Only the tests of the check before an upgrade let it stop a server.
-os.environ["MESH_ACCEPT_UPGRADE"] = RELEASE
 
 # Collected tests are millions of long-lived objects, which the default threshold would have scanned again and again.
 gc.set_threshold(50_000)

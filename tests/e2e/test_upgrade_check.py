@@ -17,7 +17,6 @@ from tests.tools.record_release import RELEASES, ROOT, checkout
 
 pytestmark = needs_history
 
-UNACCEPTED = {"MESH_ACCEPT_UPGRADE": ""}
 OLDER = "member: c1: runs 0.9.0, and would be rejected"
 
 
@@ -46,7 +45,7 @@ def restart(agent, sources, *flags):
 def cluster(tmp_path, request):
     released = checkout(getattr(request, "param", RELEASES[-1]))
     settings = {"leave_on_terminate": False, "retry_interval": "1s"}
-    given = {"checkout": released, "settings": settings, "environment": UNACCEPTED}
+    given = {"checkout": released, "settings": settings}
     server = AgentProcess("s1", tmp_path, "-server", "-bootstrap", "-proxy-workers=1", **given)
     client = AgentProcess("c1", tmp_path, f"-retry-join={server.gossip_address}", "-proxy-workers=1", **given)
     cluster = Cluster([server], [client])
@@ -139,7 +138,7 @@ def test_replacement_servers_leave_again_until_the_changes_are_accepted(cluster,
     (server,), (client,) = cluster.servers, cluster.clients
     make_older(client, server)
     flags = "-server", f"-retry-join={server.gossip_address}", "-proxy-workers=1"
-    batch = [AgentProcess(name, tmp_path, *flags, environment=UNACCEPTED) for name in ("s2", "s3")]
+    batch = [AgentProcess(name, tmp_path, *flags) for name in ("s2", "s3")]
     cluster.servers += batch
     for new in batch:
         new.start()
