@@ -2,6 +2,7 @@
 
 import errno
 import os
+from contextlib import ExitStack
 
 import trio
 
@@ -35,10 +36,13 @@ async def open_server(
 
     Raises ConfigError, naming the address or path, if the port or the Raft directory cannot be used.
     """
-    listeners = _listen(config.bind_address, config.ports.server)
-    try:
+    with ExitStack() as on_failure:
+        listeners = _listen(config.bind_address, config.ports.server)
+        for listener in listeners:
+            on_failure.callback(listener.socket.close)
         cluster_id, store = _open_folder(config, node_id)
-        return ServerCluster(
+        on_failure.callback(store.close)
+        server = ServerCluster(
             config,
             runtime,
             metrics,
@@ -49,10 +53,8 @@ async def open_server(
             gossip=gossip,
             raft=raft,
         )
-    except BaseException:
-        for listener in listeners:
-            listener.socket.close()
-        raise
+        on_failure.pop_all()
+    return server
 
 
 def _open_folder(config: AgentConfig, node_id: str) -> tuple[str, RaftStore]:

@@ -142,10 +142,14 @@ class SqliteLogTable:
         self._db = sqlite3.connect(
             path, isolation_level=None, check_same_thread=False, timeout=0.0, cached_statements=64
         )
-        for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL", "cell_size_check=ON"):
-            self._db.execute(f"PRAGMA {pragma}").fetchall()
-        self._db.executescript(_SCHEMA)
-        self._has_reserve = reserve_bytes > 0 and reserve_space(Path(self._names[1]), reserve_bytes)
+        try:
+            for pragma in ("locking_mode=EXCLUSIVE", "journal_mode=WAL", "synchronous=FULL", "cell_size_check=ON"):
+                self._db.execute(f"PRAGMA {pragma}").fetchall()
+            self._db.executescript(_SCHEMA)
+            self._has_reserve = reserve_bytes > 0 and reserve_space(Path(self._names[1]), reserve_bytes)
+        except BaseException:
+            self._db.close()
+            raise
         self._is_disk_full = False
 
     def state_row(self) -> StateRow | None:
@@ -234,7 +238,7 @@ class DirectoryFolder:
         self._directory = directory
         directory.mkdir(mode=0o700, parents=True, exist_ok=True)
         directory.chmod(0o700)
-        self._mark = os.open(directory / "acknowledged", os.O_RDWR | os.O_CREAT, 0o600)
+        self._mark = os.fdopen(os.open(directory / "acknowledged", os.O_RDWR | os.O_CREAT, 0o600), "r+b", buffering=0)
 
     def names(self) -> list[str]:
         """Return the names of all files, sorted."""
@@ -271,14 +275,14 @@ class DirectoryFolder:
 
     def read_mark(self) -> bytes:
         """Return the contents of the file that records how far the Raft log was written, or b"" if it is empty."""
-        return os.pread(self._mark, 64, 0)
+        return os.pread(self._mark.fileno(), 64, 0)
 
     def write_mark(self, data: bytes, *, is_synced: bool) -> None:
         """Overwrite the file that records how far the Raft log was written. If `is_synced` is true, also fsync it."""
-        os.pwrite(self._mark, data, 0)
+        os.pwrite(self._mark.fileno(), data, 0)
         if is_synced:
-            os.fsync(self._mark)
+            os.fsync(self._mark.fileno())
 
     def close(self) -> None:
         """Close the file that records how far the Raft log was written."""
-        os.close(self._mark)
+        self._mark.close()

@@ -13,7 +13,7 @@ import struct
 import threading
 import zlib
 from collections.abc import Iterable, Iterator
-from contextlib import contextmanager
+from contextlib import ExitStack, closing, contextmanager
 from dataclasses import dataclass
 from pathlib import Path
 from typing import BinaryIO, Final, Protocol
@@ -507,8 +507,11 @@ class SqliteRaftStore(DurableRaftStore):
     def __init__(self, directory: Path, reserve_bytes: int = 0) -> None:
         path = directory / "raft.db"
         try:
-            folder = DirectoryFolder(directory)
-            super().__init__(path, SqliteLogTable(path, reserve_bytes), folder)
+            with ExitStack() as on_failure:
+                folder = on_failure.enter_context(closing(DirectoryFolder(directory)))
+                table = on_failure.enter_context(closing(SqliteLogTable(path, reserve_bytes)))
+                super().__init__(path, table, folder)
+                on_failure.pop_all()
         except DISK_ERRORS as error:
             raise StorageFailed(_failure_text("open", path, error)) from error
 

@@ -6,6 +6,7 @@ import random
 import resource
 import sqlite3
 from collections.abc import Callable
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
@@ -385,8 +386,8 @@ async def test_a_damaged_log_entry_prevents_the_start_and_is_named(
     with sqlite3.connect(tmp_path / "a" / "raft.db") as db:
         db.execute("UPDATE entry SET data = x'ff' WHERE id = 4")
     db.close()
-    with pytest.raises(StorageFailed, match="log entry 4 is damaged"):
-        await _driver(SqliteRaftStore(tmp_path / "a"), History()).run()
+    with closing(sqlite_stores("a")) as store, pytest.raises(StorageFailed, match="log entry 4 is damaged"):
+        await _driver(store, History()).run()
 
 
 async def test_failed_write_stops_the_server_without_acknowledging(tmp_path: Path) -> None:

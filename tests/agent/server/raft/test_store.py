@@ -10,6 +10,7 @@ import stat
 import subprocess
 import sys
 from collections.abc import Callable
+from contextlib import closing
 from itertools import pairwise
 from pathlib import Path
 
@@ -17,7 +18,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from agent.server.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore
+from agent.server.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore, StoredState
 from mesh.errors import NotFound, StorageFailed
 from mesh.raft.messages import (
     Configuration,
@@ -50,6 +51,11 @@ def filled(folder: Path, count: int = 20) -> SqliteRaftStore:
     return store
 
 
+def loaded(folder: Path) -> StoredState:
+    with closing(SqliteRaftStore(folder)) as store:
+        return store.load()
+
+
 def chunks_of(store: RaftStore, index: int, size: int = 50) -> list[SnapshotChunk]:
     """A snapshot as it travels."""
     chunks: list[SnapshotChunk] = []
@@ -72,7 +78,7 @@ def test_entries_term_and_vote_are_persisted(tmp_path: Path) -> None:
     store.write(write(term=5, vote=None))
     store.write(write(entry(21, 5, encode_configuration(CONFIGURATION))))
     store.close()
-    state = SqliteRaftStore(tmp_path / "raft").load()
+    state = loaded(tmp_path / "raft")
     assert state.hard_state == HardState(5, None)
     assert state.entries == (*(entry(i) for i in range(1, 21)), entry(21, 5, encode_configuration(CONFIGURATION)))
     assert state.snapshot is None
@@ -87,13 +93,14 @@ def test_new_store_is_empty_and_private(tmp_path: Path) -> None:
     assert stat.S_IMODE((tmp_path / "data" / "raft").stat().st_mode) == 0o700
     for path in (tmp_path / "data" / "raft").iterdir():
         assert stat.S_IMODE(path.stat().st_mode) == 0o600, path
+    store.close()
 
 
 def test_append_replaces_everything_from_its_first_entry_on(tmp_path: Path) -> None:
     store = filled(tmp_path)
     store.write(write(entry(15, 2), entry(16, 2), term=2))
     store.close()
-    state = SqliteRaftStore(tmp_path).load()
+    state = loaded(tmp_path)
     assert [(e.index, e.term) for e in state.entries[-3:]] == [(14, 1), (15, 2), (16, 2)]
 
 
@@ -119,14 +126,14 @@ def test_damaged_entry_is_rejected_by_its_index(tmp_path: Path, index: int, chan
     filled(tmp_path).close()
     sql(tmp_path, f"UPDATE entry SET {change} WHERE id = ?", index)
     with pytest.raises(StorageFailed, match=rf"log entry {index} is damaged.*aside.*join again.*keep the folder"):
-        SqliteRaftStore(tmp_path).load()
+        loaded(tmp_path)
 
 
 def test_missing_entry_in_the_middle_is_rejected_by_its_index(tmp_path: Path) -> None:
     filled(tmp_path).close()
     sql(tmp_path, "DELETE FROM entry WHERE id = 9")
     with pytest.raises(StorageFailed, match="log entry 9 is missing"):
-        SqliteRaftStore(tmp_path).load()
+        loaded(tmp_path)
 
 
 @pytest.mark.parametrize("change", ["term = 2", "vote = 'b'", "vote = NULL"])
@@ -134,21 +141,21 @@ def test_damaged_vote_is_rejected(tmp_path: Path, change: str) -> None:
     filled(tmp_path).close()
     sql(tmp_path, f"UPDATE hard_state SET {change}")
     with pytest.raises(StorageFailed, match="term and vote are damaged"):
-        SqliteRaftStore(tmp_path).load()
+        loaded(tmp_path)
 
 
 def test_lost_vote_is_rejected(tmp_path: Path) -> None:
     filled(tmp_path).close()
     sql(tmp_path, "DELETE FROM hard_state")
     with pytest.raises(StorageFailed, match="term and vote are missing"):
-        SqliteRaftStore(tmp_path).load()
+        loaded(tmp_path)
 
 
 def test_lost_tail_of_acknowledged_entries_is_noticed(tmp_path: Path) -> None:
     filled(tmp_path).close()
     sql(tmp_path, "DELETE FROM entry WHERE id > 18")
     with pytest.raises(StorageFailed, match="ends at entry 18, but entry 20 was acknowledged"):
-        SqliteRaftStore(tmp_path).load()
+        loaded(tmp_path)
 
 
 def test_a_lost_tail_is_noticed_although_a_power_loss_removed_the_marker_earlier(tmp_path: Path) -> None:
@@ -159,7 +166,7 @@ def test_a_lost_tail_is_noticed_although_a_power_loss_removed_the_marker_earlier
     store.close()
     sql(tmp_path, "DELETE FROM entry WHERE id > 18")
     with pytest.raises(StorageFailed, match="the log ends at entry 18, but entry 20 was acknowledged"):
-        SqliteRaftStore(tmp_path).load()
+        loaded(tmp_path)
 
 
 def test_term_behind_the_acknowledged_one_is_noticed(tmp_path: Path) -> None:
@@ -172,7 +179,7 @@ def test_term_behind_the_acknowledged_one_is_noticed(tmp_path: Path) -> None:
     store.close()
     shutil.copy(tmp_path / "old" / "raft.db", tmp_path / "raft.db")
     with pytest.raises(StorageFailed, match="stored term is 1, but term 7 was acknowledged"):
-        SqliteRaftStore(tmp_path).load()
+        loaded(tmp_path)
 
 
 def test_lost_replacement_of_entries_is_noticed_though_the_log_is_no_shorter(tmp_path: Path) -> None:
@@ -188,7 +195,7 @@ def test_lost_replacement_of_entries_is_noticed_though_the_log_is_no_shorter(tmp
     store.close()
     shutil.copy(tmp_path / "old.db", tmp_path / "raft" / "raft.db")
     with pytest.raises(StorageFailed, match="log entry 16 has term 1, but term 2 was acknowledged"):
-        SqliteRaftStore(tmp_path / "raft").load()
+        loaded(tmp_path / "raft")
 
 
 def journal_after_kill(folder: Path) -> tuple[bytes, int]:
@@ -219,12 +226,9 @@ def test_acknowledged_entries_survive_a_kill_and_a_damaged_journal_is_never_sile
         damaged[at] ^= 0x10
         (folder / "raft.db-wal").write_bytes(damaged)
         try:
-            store = SqliteRaftStore(folder)
-            assert [e.index for e in store.load().entries] == list(range(1, 31))
+            assert [e.index for e in loaded(folder).entries] == list(range(1, 31))
         except StorageFailed:
             refused += 1
-        else:
-            store.close()
     assert refused > 10
 
 
@@ -257,6 +261,13 @@ def test_second_process_on_the_same_folder_is_rejected(tmp_path: Path) -> None:
     store.close()
 
 
+def test_a_store_that_fails_to_open_leaves_no_file_open(tmp_path: Path) -> None:
+    (tmp_path / "raft.db").write_bytes(b"not a database" * 100)
+    with pytest.raises(StorageFailed, match="cannot open") as _error:  # its traceback keeps the store alive
+        SqliteRaftStore(tmp_path)
+    assert tmp_path not in {path.resolve().parent for path in Path("/proc/self/fd").iterdir()}
+
+
 def test_folder_that_cannot_be_made_is_named(tmp_path: Path) -> None:
     (tmp_path / "file").write_text("")
     with pytest.raises(StorageFailed, match=r"file/raft"):
@@ -280,7 +291,7 @@ def test_a_failed_write_stops_the_store_permanently(tmp_path: Path) -> None:
     with pytest.raises(StorageFailed):
         store.write(write(entry(21)))
     store.close()
-    assert [e.index for e in SqliteRaftStore(tmp_path).load().entries] == list(range(1, 21))
+    assert [e.index for e in loaded(tmp_path).entries] == list(range(1, 21))
 
 
 @pytest.mark.parametrize("lost", ["raft.db", "raft.db-wal"])
@@ -332,6 +343,7 @@ def test_failed_fsync_is_never_retried(tmp_path: Path) -> None:
 def make(request: pytest.FixtureRequest, tmp_path: Path) -> Callable[[str], RaftStore]:
     def make_store(name: str) -> RaftStore:
         store: RaftStore = MemoryRaftStore() if request.param == "memory" else SqliteRaftStore(tmp_path / name)
+        request.addfinalizer(store.close)
         store.load()
         return store
 
@@ -362,6 +374,7 @@ def test_large_snapshot_reaches_the_disk_in_parts(tmp_path: Path, monkeypatch: p
     grown = [later - one for one, later in pairwise(sizes[:-1])]  # the last is the folder's
     assert len(grown) >= 3
     assert max(grown) <= 9 * 1024 * 1024
+    store.close()
 
 
 def test_snapshot_damaged_on_the_way_is_not_installed(make: Callable[[str], RaftStore]) -> None:
@@ -389,8 +402,9 @@ def test_installed_snapshot_replaces_the_log_across_a_restart(tmp_path: Path) ->
     target = filled(tmp_path / "target", 60)  # longer, but of another history
     target.write(Write(HardState(9), tuple(chunks_of(source, 40)), ()))
     target.write(write(entry(41, 9)))
+    source.close()
     target.close()
-    state = SqliteRaftStore(tmp_path / "target").load()
+    state = loaded(tmp_path / "target")
     assert (state.hard_state.term, state.snapshot) == (9, meta)
     assert state.entries == (entry(41, 9),)
 
@@ -399,12 +413,13 @@ def test_stop_between_install_and_log_removal_starts_from_the_snapshot(tmp_path:
     source = SqliteRaftStore(tmp_path / "source")
     source.load()
     source.save_snapshot(SnapshotMeta(15, 3, CONFIGURATION), [b"state"])
+    source.close()
     filled(tmp_path / "target").close()
     (tmp_path / "target" / "acknowledged").unlink()  # as the install has lowered it
     sql(tmp_path / "target", "UPDATE hard_state SET term = 3, vote = NULL, crc = ?", _state_crc_of(3))
     for path in (tmp_path / "source").glob("*.snap"):
         shutil.copy(path, tmp_path / "target" / path.name)
-    state = SqliteRaftStore(tmp_path / "target").load()
+    state = loaded(tmp_path / "target")
     assert state.snapshot is not None
     assert state.snapshot.index == 15
     assert state.entries == ()
@@ -436,7 +451,7 @@ def test_compacted_log_starts_again_after_its_snapshot(tmp_path: Path) -> None:
     store.save_snapshot(SnapshotMeta(18, 1, CONFIGURATION), [b"state"])
     store.compact(Compaction(15, None))
     store.close()
-    state = SqliteRaftStore(tmp_path).load()
+    state = loaded(tmp_path)
     assert [e.index for e in state.entries] == list(range(15, 21))
 
 
@@ -449,7 +464,7 @@ def test_a_long_log_is_compacted_in_parts_with_writes_in_between(tmp_path: Path)
         store.write(write(entry(last)))
     assert last >= 2502
     store.close()
-    state = SqliteRaftStore(tmp_path).load()
+    state = loaded(tmp_path)
     assert [e.index for e in state.entries] == list(range(2400, last + 1))
 
 
@@ -461,7 +476,7 @@ def test_compacted_log_without_its_snapshot_is_rejected(tmp_path: Path) -> None:
     for path in tmp_path.glob("*.snap"):
         path.unlink()
     with pytest.raises(StorageFailed, match="begins at entry 15 and there is no snapshot"):
-        SqliteRaftStore(tmp_path).load()
+        loaded(tmp_path)
 
 
 @pytest.mark.parametrize("at", [0, 10, 40, 200, -1])
@@ -474,11 +489,11 @@ def test_damaged_snapshot_file_is_rejected_by_its_name(tmp_path: Path, at: int) 
     data[at] ^= 4
     path.write_bytes(data)
     with pytest.raises(StorageFailed, match=r"snapshot-0+18\.snap.*join again"):
-        SqliteRaftStore(tmp_path).load()
+        loaded(tmp_path)
 
 
 def test_unfinished_files_are_removed_at_start(tmp_path: Path) -> None:
     filled(tmp_path).close()
     (tmp_path / "incoming.tmp").write_bytes(b"half")
-    SqliteRaftStore(tmp_path).load()
+    loaded(tmp_path)
     assert not list(tmp_path.glob("*.tmp"))
