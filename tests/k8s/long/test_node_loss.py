@@ -4,7 +4,6 @@ That node has one pod of each `api`, the leader among three servers, and at firs
 """
 
 import json
-import time
 from contextlib import ExitStack, contextmanager
 
 import pytest
@@ -26,13 +25,13 @@ from tests.k8s.support import (
     provide_volumes,
     rolled_out,
 )
-from tests.support.host.expected_failures import LIMITS
 
 pytestmark = pytest.mark.turn(0, of=3)
 
 # `caller.py` has two requests in flight. A proxy would repeat a GET, and so hide its failure.
 IN_FLIGHT = {"except_for": 2, "method": "POST"}
-LOST_CONTROLLER = LIMITS["lost-controller"]
+# The API server keeps its idle connections to a lost controller's webhook for this long.
+STALE_WEBHOOK_S_MAX = 90
 
 
 @pytest.fixture(scope="module")
@@ -68,14 +67,11 @@ def under_load(shops, **options):
 
 def create_pod(shop, name):
     """Create a pod, and retry while the API server calls the lost controller over a stale endpoint or connection."""
-    attempts_s = []
 
     def attempt():
-        attempts_s.append(time.monotonic())
         return shop.kubectl("apply", "--filename=-", given=json.dumps(idle_pod(name)), fails=True)
 
-    output = eventually(attempt, lambda text: "failed to call webhook: Post" not in text, LOST_CONTROLLER.tolerated_s)
-    LOST_CONTROLLER.record(attempts_s[-1] - attempts_s[0])
+    output = eventually(attempt, lambda text: "failed to call webhook: Post" not in text, STALE_WEBHOOK_S_MAX)
     assert f"pod/{name} created" in output
 
 

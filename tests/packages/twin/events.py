@@ -10,7 +10,9 @@ from tests.packages.twin.deployment import DAY_S, Deployment
 from tests.packages.twin.stack import APPS, CLIENT, SERVER, App
 from tests.packages.workload_hosts import write, write_unit
 from tests.support import crashes
-from tests.support.host.expected_failures import LIMITS, Limit
+
+# At boot, an application starts only after the agent and a worker, which compete with Docker for the CPU.
+REBOOT_LATER_S_MAX = 15.0
 
 
 class Part(msgspec.Struct, frozen=True, kw_only=True):
@@ -87,7 +89,6 @@ class Action(msgspec.Struct, frozen=True, kw_only=True):
     on_units: str = ""
     watch_s: float = 2.0  # how long all routes must work afterwards
     later_s_max: float = LATER_S_MAX
-    relaxed_limit: Limit | None = None  # replaces `later_s_max`
 
     def commands(self, side: str, apps: Sequence[str], known: dict[str, App] = APPS) -> list[str]:
         containers = [name for name in apps if known[name].container]
@@ -123,7 +124,7 @@ ACTIONS = {
         on_containers="docker compose up -d --force-recreate NAMES",
         on_units="systemctl stop NAMES && systemctl daemon-reload && systemctl start NAMES",
     ),
-    "reboot": Action(on_host=_reboot, relaxed_limit=LIMITS["reboot"]),
+    "reboot": Action(on_host=_reboot, later_s_max=REBOOT_LATER_S_MAX),
     "upgrade": Action(on_host=_upgrade, watch_s=4),
     "days": time_passes(4 * DAY_S),  # more than the three after which gossip forgets a member
 }

@@ -44,7 +44,6 @@ class Experiment:
         self._is_timed = is_timed
         self._missing: list[Part] = []
         self._faults: list[str] = []
-        self._excused_faults: list[str] = []
         self.is_repaired = False
 
     def remove(self, part: Part) -> None:
@@ -68,17 +67,14 @@ class Experiment:
         host: str = CLIENT,
         apps: Sequence[str] = (),
         absence_s: float = 0,
-        excused: Sequence[Route] = (),
     ) -> None:
         """Play an action, by default `ACTIONS[name]`, on some or all applications of a host.
 
         A missing part that Mesh needs returns once the stack without Mesh has worked for a further `absence_s`.
-        The `excused` routes fail the test with an error of their own, for tests/expected_failures.toml.
         """
         action, routes = action or ACTIONS[name], self._working_routes()
-        bar_s = action.relaxed_limit.tolerated_s if action.relaxed_limit else action.later_s_max
-        timeout_s = bar_s + PATIENCE_S
-        later_s_max = bar_s if self._is_timed else timeout_s
+        timeout_s = action.later_s_max + PATIENCE_S
+        later_s_max = action.later_s_max if self._is_timed else timeout_s
         needed = [part for part in self._missing if part.is_needed]
         probes = [(side, route) for side in SIDES for route in routes]
         probes += [(MESH, route) for route in self.deployed.forbidden]
@@ -103,8 +99,7 @@ class Experiment:
                 returned_s = time.monotonic()
             results = [command.result() for command in commands[MESH]]
             since_s = max(acted_s, returned_s, *(ended_s for ended_s, _ in results))
-            required = [calls[MESH, route] for route in routes if route not in excused]
-            _wait_for_calls(required + plain, since_s, action.watch_s, timeout_s)
+            _wait_for_calls(mesh + plain, since_s, action.watch_s, timeout_s)
         step = " ".join((name, *apps)) + f" on {host}" * (host != CLIENT)
         self._log(step, calls)
         assert has_control, f"the stack without Mesh does not work after {step}"
@@ -112,14 +107,10 @@ class Experiment:
 
         delays = {"->".join(route): later_s(calls[MESH, route], calls[PLAIN, route], returned_s) for route in routes}
         delays["the command"] = since_s - max(acted_s, returned_s)
-        excused_routes = set(map("->".join, excused))
-        self._excused_faults += [f"{step}: {route}" for route in excused_routes if delays.get(route, 0) > later_s_max]
-        if self._is_timed and action.relaxed_limit and not excused:
-            action.relaxed_limit.record(max(delays.values()))
         faults = [
             f"{subject} {'fails' if delay_s == math.inf else 'is late'}"
             for subject, delay_s in delays.items()
-            if delay_s > later_s_max and subject not in excused_routes
+            if delay_s > later_s_max
         ]
         faults += [error for _, error in results if error and not needed]
         faults += [
@@ -143,7 +134,6 @@ class Experiment:
         self.deployed.wait_until_repaired()
         self.is_repaired = True
         assert not self._faults, f"see the logs in {self._logs}"
-        assert not self._excused_faults, f"routes failed until the missing part returned: {self._excused_faults}"
 
     def _run(self, host: str, command: str) -> tuple[float, str]:
         """Return the time at which a command ended, and its error."""

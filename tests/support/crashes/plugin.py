@@ -13,7 +13,7 @@ def _fail_after_crash(*, ends_test: bool) -> Generator[None]:
         yield
     except (Exception, pytest.fail.Exception) as error:
         if problems := crashes.check(ends_test=ends_test):
-            raise AssertionError(problems) from error  # a crash is often the cause, and is no expected failure
+            raise AssertionError(problems) from error  # a crash is often the cause
         raise
     if problems := crashes.check(ends_test=ends_test):
         pytest.fail(problems, pytrace=False)

@@ -14,10 +14,11 @@ from tests.packages.machines import Machine
 from tests.packages.twin.edits.project import ALIAS, FIRST, LINK, NAMES, SECOND, UPSTREAM, Project, Service
 from tests.packages.twin.stack import MESH, PLAIN
 from tests.support.agents.processes import wait_until
-from tests.support.host.expected_failures import LIMITS
 
 SETTLE_S = 45.0
-UNEXPOSED_PORT = LIMITS["unexposed-port"]
+# Mesh learns of a listener at an unexposed port only when it next reads the container's sockets.
+# Until then, calls to that port reach the declared one.
+UNNOTICED_PORT_S_MAX = 1.0
 TARGETS = [(host, port) for host in (*NAMES, ALIAS, LINK, UPSTREAM) for port in (FIRST, SECOND)]
 _REQUEST = " ".join(f"{host}:{port}" for host, port in TARGETS)
 
@@ -88,7 +89,7 @@ class Twins:
         if None in (plain.get(call) for call, receiver in meshed.items() if receiver):
             plain = calls(PLAIN)  # a container may not have listened yet
         plain |= {call: (Service(name=self.store), FIRST) for call in plain if call[2:] == (UPSTREAM, FIRST)}
-        notice_s = min(UNEXPOSED_PORT.tolerated_s, settle_s) if self._is_timed else settle_s
+        notice_s = min(UNNOTICED_PORT_S_MAX, settle_s) if self._is_timed else settle_s
         while True:
             assert meshed.keys() == plain.keys()
             outcomes = {call: _outcome(call, plain, receiver) for call, receiver in meshed.items()}
@@ -107,8 +108,6 @@ class Twins:
             if not must_work or is_due.keys().isdisjoint(outcomes.values()):
                 return
             time.sleep(0.3)
-            if self._is_timed and "unnoticed port" in outcomes.values():
-                UNEXPOSED_PORT.record(time.monotonic() - started_s)  # an upper bound
             called_s, meshed = time.monotonic(), calls(MESH)
 
 
