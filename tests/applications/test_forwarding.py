@@ -1,7 +1,6 @@
 """`mesh forward` and `mesh run` with real clients and servers, from a laptop that reaches only one gateway port."""
 
 import json
-import os
 import re
 import shlex
 from collections.abc import Iterator
@@ -12,8 +11,9 @@ from tests.applications.outside import ANN, GREETER, JOB, PSQL, Outside, outside
 from tests.manual.hosts import Shell
 from tests.manual.pages import Command
 from tests.support.credentials.oidc_provider import needs_oidc_provider
+from tests.support.host.needs import needs
 
-pytestmark = [needs_oidc_provider, pytest.mark.skipif(os.geteuid() != 0, reason="needs root")]
+pytestmark = [needs_oidc_provider, needs(as_root=True)]
 
 
 @pytest.fixture(scope="module")

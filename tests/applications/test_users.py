@@ -1,7 +1,6 @@
 """`mesh user`: two commands for the operator, and two for a laptop or a job behind NAT."""
 
 import json
-import os
 import re
 import time
 from collections.abc import Iterator
@@ -12,8 +11,9 @@ from tests.applications.outside import PSQL, Site
 from tests.manual.pages import Command, File
 from tests.manual.setups import installed
 from tests.support.credentials.issuers import jwk, token
+from tests.support.host.needs import needs
 
-pytestmark = pytest.mark.skipif(os.geteuid() != 0, reason="needs root")
+pytestmark = needs(as_root=True)
 
 ISSUER = "http://127.0.0.1:5557"
 QUERY = f"{PSQL} -c 'select 6 * 7'"

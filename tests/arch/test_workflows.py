@@ -11,6 +11,8 @@ from pathlib import Path
 import pytest
 import yaml
 
+from tests.support.host.needs import needs
+
 ROOT = Path(__file__).parents[2]
 WORKFLOWS = ROOT / ".github/workflows"
 RELEASE = yaml.safe_load((WORKFLOWS / "release.yml").read_text())["jobs"]
@@ -32,7 +34,7 @@ def test_every_action_is_pinned_to_a_commit():
     assert [one for one in used if not re.fullmatch(r"\./.+|[\w./-]+@[0-9a-f]{40} # v[\d.]+", one)] == []
 
 
-@pytest.mark.skipif(not shutil.which("jq"), reason="needs jq")
+@needs("jq")
 @pytest.mark.parametrize(("size", "omitted"), [("small", {"chaos-mutants"}), ("full", set())])
 def test_a_release_is_published_only_after_every_job_has_passed(tmp_path, size, omitted):
     def called(job):

@@ -11,8 +11,9 @@ import pytest
 
 from tests.packages.machines import COMPOSE_ROOT
 from tests.packages.workload_hosts import IMAGE, LOCAL_ISSUER, UDP, workload_hosts, write
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.turn(1, of=3)
+pytestmark = [needs_packages, pytest.mark.turn(1, of=3)]
 
 STARTS = int(os.environ.get("COMPOSE_STARTS", "2"))
 UP, DOWN = "docker compose up --wait --remove-orphans", "docker compose down --timeout 0 --remove-orphans"
@@ -36,8 +37,6 @@ GET = "docker exec names-app-1 timeout 20 wget -qO-"
 
 @pytest.fixture(scope="module")
 def hosts():
-    if "MESH_PACKAGES" not in os.environ:
-        pytest.skip("needs the packages, which bring their own Python: run `.ci/run packages`")
     with workload_hosts("h1", "h2", root=COMPOSE_ROOT) as started:
         started[1].require("""mkdir -p /etc/docker; echo '{"userland-proxy": false}' >/etc/docker/daemon.json""")
         for host in started:

@@ -8,8 +8,9 @@ import pytest
 
 from tests.packages.machines import COMPOSE_ROOT, machines
 from tests.packages.workload_hosts import IMAGE, INSTALL_STOPPED, install_release, write
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.turn(0, of=3)
+pytestmark = [needs_packages, pytest.mark.turn(0, of=3)]
 
 UP = "docker compose up -d --remove-orphans"
 CHECK = "mesh check || true"
@@ -40,8 +41,6 @@ def get(caller, name):
 
 @pytest.fixture(scope="module")
 def upgraded():
-    if "MESH_PACKAGES" not in os.environ:
-        pytest.skip("needs the packages, which bring their own Python: run `.ci/run packages`")
     with machines(["h1"], Path(os.environ["MESH_PACKAGES"]), COMPOSE_ROOT) as started:
         host = started["h1"]
         install_release(host, "fd6d0e17")

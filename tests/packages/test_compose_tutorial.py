@@ -8,17 +8,16 @@ import pytest
 from tests.manual.pages import COMPOSE_SETUP, File, all_examples
 from tests.packages.machines import COMPOSE_ROOT, machines
 from tests.packages.workload_hosts import INSTALL, LOCAL_ISSUER, RCLONE, RECEIVER, STACK_IMAGES, WORDPRESS, write
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.turn(1, of=3)
+pytestmark = [needs_packages, pytest.mark.turn(1, of=3)]
 
 RETRY_S = 60.0
 
 
 @pytest.fixture
 def hosts():
-    if not (packages := os.environ.get("MESH_PACKAGES")):
-        pytest.skip("needs the packages, which bring their own Python: run `.ci/run packages`")
-    with machines(("host1", "host2", "laptop"), Path(packages), COMPOSE_ROOT) as started:
+    with machines(("host1", "host2", "laptop"), Path(os.environ["MESH_PACKAGES"]), COMPOSE_ROOT) as started:
         for host in started.values():
             host.require(f"echo nameserver 127.0.0.1 >/etc/resolv.conf && {INSTALL}")
         started["host1"].require(STACK_IMAGES)

@@ -1,12 +1,12 @@
 """Starts of containers and units while a part of Mesh is missing, with real Docker, Podman and systemd."""
 
-import os
 import time
 
 import pytest
 
 from tests.packages.machines import COMPOSE_ROOT
 from tests.packages.workload_hosts import IMAGE, PODMAN, workload_hosts, write, write_unit
+from tests.support.host.needs import needs_packages
 
 pytestmark = pytest.mark.turn(2, of=3)
 
@@ -165,7 +165,7 @@ def test_a_service_is_removed_without_a_server_and_its_rules_once_one_returns(cl
     assert cluster[0].run("mesh intention check web leaving")[1].startswith("Denied")
 
 
-@pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="needs the packages: run `.ci/run packages`")
+@needs_packages
 def test_a_project_with_dependencies_returns_after_a_redeployment_or_a_reboot_in_an_outage():
     with workload_hosts("host", root=COMPOSE_ROOT) as (host,):
 
@@ -190,7 +190,7 @@ def test_a_project_with_dependencies_returns_after_a_redeployment_or_a_reboot_in
         assert ("record of root-db" in output, "Warning" in output) == (True, False), output
 
 
-@pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="needs the packages: run `.ci/run packages`")
+@needs_packages
 def test_a_project_gains_and_loses_services_without_a_server_and_keeps_them_after_a_restore():
     with workload_hosts("server", "app", root=COMPOSE_ROOT, grant="") as (server, app):
         write(app, "compose.yaml", PROJECT)

@@ -1,6 +1,5 @@
 """The tutorial's project stays in the mesh under ordinary deploy scripts, and still starts after Mesh is gone."""
 
-import os
 import re
 import shutil
 
@@ -9,8 +8,9 @@ import pytest
 from tests.manual.pages import COMPOSE_SETUP, File, all_examples
 from tests.packages.machines import COMPOSE_ROOT
 from tests.packages.workload_hosts import INSTALL, STACK_IMAGES, WORDPRESS, printed_after, workload_hosts, write
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.turn(0, of=3)
+pytestmark = [needs_packages, pytest.mark.turn(0, of=3)]
 
 UP, CHECK = "docker compose up -d --remove-orphans", "mesh check || true"
 LINE = "    runtime: mesh\n"
@@ -47,8 +47,6 @@ def assert_serves(host, version):
 
 @pytest.fixture(scope="module")
 def web_host():
-    if "MESH_PACKAGES" not in os.environ:
-        pytest.skip("needs the packages, which bring their own Python: run `.ci/run packages`")
     with workload_hosts("host1", "host2", root=COMPOSE_ROOT, grant="") as (server, host):
         for machine in (server, host):
             machine.require(f"echo nameserver 127.0.0.1 >/etc/resolv.conf && {STACK_IMAGES}")

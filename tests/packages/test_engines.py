@@ -1,14 +1,14 @@
 """A stack on real Docker engines that do not have the stock settings."""
 
 import json
-import os
 
 import pytest
 
 from tests.packages.machines import COMPOSE_ROOT
 from tests.packages.workload_hosts import IMAGE, printed_after, workload_hosts, write
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.turn(2, of=3)
+pytestmark = [needs_packages, pytest.mark.turn(2, of=3)]
 
 SETTINGS = "/etc/docker/daemon.json"
 STACK = """
@@ -41,8 +41,6 @@ PAGE = "curl -sS -m 20 127.0.0.1:8080"
 
 @pytest.fixture(scope="module")
 def booted():
-    if "MESH_PACKAGES" not in os.environ:
-        pytest.skip("needs the packages, which bring their own Python: run `.ci/run packages`")
     with workload_hosts("h1", root=COMPOSE_ROOT) as (host,):
         host.require("mkdir -p shop /etc/docker /etc/systemd/system/docker.service.d")
         write(host, "shop/compose.yaml", STACK)

@@ -16,8 +16,9 @@ from tests.packages.twin.events import PARTS
 from tests.packages.workload_hosts import IMAGE, INSTALL, RCLONE, RECEIVER, printed_after, write, write_unit
 from tests.support import crashes
 from tests.support.agents.processes import wait_until
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.turn(1, of=3)
+pytestmark = [needs_packages, pytest.mark.turn(1, of=3)]
 
 COMPOSE = """services:
   web: {image: busybox, init: true, restart: always, command: httpd -f -h /data, volumes: ["data:/data"],
@@ -42,10 +43,8 @@ FREQUENT_CHECKS = {
 
 @contextmanager
 def cluster_of(count):
-    if not (packages := os.environ.get("MESH_PACKAGES")):
-        pytest.skip("needs the packages: run `.ci/run packages`")
     names = [f"host{number + 1}" for number in range(count)]
-    with machines(names, Path(packages), COMPOSE_ROOT, has_data_disk=count == 2) as started:
+    with machines(names, Path(os.environ["MESH_PACKAGES"]), COMPOSE_ROOT, has_data_disk=count == 2) as started:
         server, *clients = started.values()
         for host in started.values():
             host.require(f"echo nameserver 127.0.0.1 >/etc/resolv.conf && {INSTALL}")

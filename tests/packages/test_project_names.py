@@ -1,14 +1,14 @@
 """The names and the callers of Compose projects, on a client with real Docker."""
 
-import os
 import re
 
 import pytest
 
 from tests.packages.machines import COMPOSE_ROOT
 from tests.packages.workload_hosts import IMAGE, workload_hosts, write
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.turn(2, of=3)
+pytestmark = [needs_packages, pytest.mark.turn(2, of=3)]
 
 IDLE = "image: busybox, stop_signal: SIGKILL, command: [httpd, -f], expose: [80]"
 ADD, UP = "mesh compose add", "docker compose up -d"
@@ -16,8 +16,6 @@ ADD, UP = "mesh compose add", "docker compose up -d"
 
 @pytest.fixture(scope="module")
 def hosts():
-    if "MESH_PACKAGES" not in os.environ:
-        pytest.skip("needs the packages, which bring their own Python: run `.ci/run packages`")
     with workload_hosts("h1", "h2", root=COMPOSE_ROOT) as started:
         for host in started:
             host.require(f"systemctl restart docker && {IMAGE}")

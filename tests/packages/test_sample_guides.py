@@ -1,19 +1,16 @@
 """The guides that call the sample application by name have the effect that they show, on a real Compose project."""
 
-import os
-
 import pytest
 
 from tests.manual.pages import SAMPLE_SETUP, all_examples
 from tests.packages.sample_host import fresh_sample, sample_host
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.turn(2, of=3)
+pytestmark = [needs_packages, pytest.mark.turn(2, of=3)]
 
 
 @pytest.fixture(scope="module")
 def host():
-    if not os.environ.get("MESH_PACKAGES"):
-        pytest.skip("needs the packages, which bring their own Python: run `.ci/run packages`")
     with sample_host() as started:
         yield started
 

@@ -1,7 +1,6 @@
 """Patroni, RabbitMQ and Gitea as units: a scan from outside finds only the open port, and the clusters keep working."""
 
 import json
-import os
 import re
 
 import pytest
@@ -9,6 +8,9 @@ import pytest
 from tests.acceptance.on_hosts.patroni import PATRONI_ROOT, POLICY, patroni_config
 from tests.packages.twin.deployment import concurrently
 from tests.packages.workload_hosts import workload_hosts, write, write_unit
+from tests.support.host.needs import needs_packages
+
+pytestmark = needs_packages
 
 GIT_SSH = 2222
 SCAN = """
@@ -77,8 +79,6 @@ def deploy(server, members):
 
 @pytest.fixture(scope="module")
 def hosts():
-    if "MESH_PACKAGES" not in os.environ:
-        pytest.skip("needs root, the packages and Patroni: run `.ci/run acceptance`")
     with workload_hosts("server1", "db1", "db2", root=PATRONI_ROOT, without_mesh=["outside"]) as started:
         for host in started:
             write(

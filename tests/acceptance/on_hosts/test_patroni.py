@@ -1,6 +1,5 @@
 """Clients of a primary follow it through Patroni's switchovers and failovers, no worse than without sidecars."""
 
-import os
 import time
 from contextlib import contextmanager
 from itertools import pairwise
@@ -9,6 +8,9 @@ import pytest
 
 from tests.acceptance.on_hosts.patroni import CHECK_INTERVAL_S, CLIENTS, CONTROL, PORTS, running_databases
 from tests.packages.twin.deployment import concurrently
+from tests.support.host.needs import needs_packages
+
+pytestmark = needs_packages
 
 RECOVERY_MARGIN_S = 10
 DEMOTION_WINDOW_S = CHECK_INTERVAL_S + 1  # the check's result must also reach the client's host
@@ -44,8 +46,6 @@ class Outcome:
 
 @pytest.fixture(scope="module")
 def databases():
-    if "MESH_PACKAGES" not in os.environ:
-        pytest.skip("needs root, the packages and Patroni: run `.ci/run acceptance`")
     with running_databases() as started:
         yield started
 

@@ -23,6 +23,7 @@ from mesh.proxy.sidecar_config import HoldConfig, WorkerConfig
 from tests.agent.dataplane.keepalive_peers import Application, KeepaliveClient
 from tests.agent.dataplane.own_sidecars import AUTHORITY
 from tests.support.host.loopback import loopback_address
+from tests.support.host.needs import needs
 
 # The caller's protocol and the callee's. A pod's own address and `DialedDirectly` have a caller that relays TCP.
 PATHS = {"auto": ("auto", "auto"), "grpc": ("grpc", "grpc"), "relayed": ("tcp", "auto"), "tcp-callee": ("grpc", "tcp")}
@@ -259,7 +260,7 @@ async def test_calls_to_a_closed_port_are_returned_and_connections_closed_until_
     assert client.answers[(await client.call(b"/quick")).number] == bytes(5)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create a network namespace")
+@needs(as_root=True)
 @pytest.mark.parametrize("address", ["127.0.0.1", "::1"], ids=["ENETUNREACH", "EADDRNOTAVAIL"])
 async def test_calls_to_a_container_that_has_lost_its_address_are_returned(scene, autojump_clock, tmp_path, address):
     broker = Broker(path := tmp_path / "broker", user=os.getuid())

@@ -17,6 +17,7 @@ from agent.root.engine import Details, decode
 from mesh.errors import LimitExceeded
 from mesh.workloads.labels import Labels
 from mesh.workloads.lasting_ports import LASTING_S
+from tests.support.host.needs import needs
 
 CLONE_NEWNET = 0x40000000
 CHECKED = {"Healthcheck": {"Test": ["CMD", "true"]}}
@@ -83,7 +84,7 @@ def test_published_tcp_ports_are_closed_unless_a_label_opens_them(container):
     assert container.record.closed_ports == (80,)
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create a network namespace")
+@needs(as_root=True)
 def test_an_exposed_port_is_another_port_whether_or_not_it_listens(container):
     def other_ports():
         assert ctypes.CDLL(None).unshare(CLONE_NEWNET) == 0  # only this thread
@@ -101,7 +102,7 @@ def test_an_exposed_port_is_another_port_whether_or_not_it_listens(container):
         assert thread.submit(other_ports).result() == ("80", "80")
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create a network namespace")
+@needs(as_root=True)
 @pytest.mark.parametrize(
     ("fields", "reported"),
     [({"infers_ports": True}, (8083,)), ({"infers_ports": True, "ports": (80,)}, ()), ({"is_one_off": True}, ())],
@@ -125,7 +126,7 @@ def test_a_container_that_declares_no_port_reports_the_listeners_that_neighbours
         assert thread.submit(listening_ports).result() == reported
 
 
-@pytest.mark.skipif(os.geteuid() != 0, reason="needs root to create a network namespace")
+@needs(as_root=True)
 @pytest.mark.parametrize(("declared", "field"), [((), "listening_ports"), ((21,), "other_ports")])
 def test_a_port_changes_the_registration_only_once_it_has_lasted(container, declared, field, monkeypatch):
     def spec_at(now, *ports):

@@ -3,6 +3,7 @@
 A permission is tested by using it, because root in a container lacks many, and a shallow clone also has a `.git`.
 """
 
+import os
 import shutil
 import socket
 import subprocess
@@ -54,3 +55,6 @@ def _needs_socket(subject: str, address: tuple, family: int, protocol: int = 0) 
 needs_ipv6 = _needs_socket("IPv6", ("::1", 0), socket.AF_INET6)
 needs_sock_diag = _needs_socket("the kernel's sock_diag", (0, 0), socket.AF_NETLINK, NETLINK_SOCK_DIAG)
 needs_history = needs_success(f"test -e .git; git cat-file -t {_FIRST_RELEASE}", "the whole git history")
+needs_packages = pytest.mark.skipif(
+    not os.environ.get("MESH_PACKAGES"), reason="needs the packages, which the suite's job in `.ci/run` builds"
+)

@@ -1,7 +1,6 @@
 """Servers with rules by address admit the same callers as without Mesh, although intentions allow everybody."""
 
 import json
-import os
 import shutil
 import subprocess
 from pathlib import Path
@@ -11,8 +10,9 @@ import pytest
 from tests.packages.machines import COMPOSE_ROOT, ROOT
 from tests.packages.twin.deployment import IMAGE, concurrently
 from tests.packages.workload_hosts import workload_hosts, write, write_unit
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
+pytestmark = needs_packages
 
 PORTS = {"postgres": 6001, "mariadb": 6002, "redis": 6003, "sshd": 6004}
 SSH_FILES = "sbin/sshd bin/ssh bin/ssh-keygen lib/openssh lib/*-linux-gnu/*.so*"

@@ -10,8 +10,9 @@ from mesh.model.host_workloads import UNIT_ADDRESS
 from tests.packages.machines import COMPOSE_ROOT, machines
 from tests.packages.twin.deployment import IMAGE
 from tests.packages.workload_hosts import INSTALL_STOPPED, install_release, write, write_unit
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
+pytestmark = needs_packages
 
 REDIS = "redis-server --protected-mode no --save ''"
 RUN = "docker run -d --runtime mesh -v /usr:/usr:ro -l mesh.port=6379 --name {0} -l mesh.service={0} {1} programs"

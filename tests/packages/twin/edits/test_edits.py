@@ -1,7 +1,6 @@
 """Seeded edits and commands change no call's receiver, and need no command of Mesh."""
 
 import json
-import os
 import random
 import subprocess
 from collections import Counter
@@ -15,10 +14,11 @@ from tests.packages.twin.edits.project import EDITS, PROFILE, STORES, Project, S
 from tests.packages.twin.edits.twins import Twins
 from tests.packages.twin.stack import MESH, PLAIN
 from tests.packages.workload_hosts import workload_hosts, write
+from tests.support.host.needs import needs_packages
 from tests.support.host.seeds import run_seed
 from tests.support.host.sizes import sized
 
-pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
+pytestmark = needs_packages
 
 SEQUENCES, STEPS = sized(8), 25
 UP = "up -d --remove-orphans"

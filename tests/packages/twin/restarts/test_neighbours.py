@@ -9,8 +9,9 @@ import pytest
 from tests.packages.machines import COMPOSE_ROOT, machines
 from tests.packages.twin.deployment import IMAGE
 from tests.packages.workload_hosts import INSTALL, write
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
+pytestmark = needs_packages
 
 # It responds with 404 for its first seconds. As the first process of a container, it ignores SIGTERM.
 SERVER = "cd /tmp; rm -f ready; (sleep 3; touch ready) & exec python3 -m http.server 80"

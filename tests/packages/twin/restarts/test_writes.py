@@ -23,8 +23,9 @@ from tests.packages.twin.stack import CLIENT, HOSTS, MESH, OTHER_CLIENT, PLAIN, 
 from tests.packages.twin.table import RESULTS, Counts, check
 from tests.packages.workload_hosts import INSTALL, write, write_unit
 from tests.support.agents.processes import wait_until
+from tests.support.host.needs import needs_packages
 
-pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
+pytestmark = needs_packages
 
 LOST_S_MAX = 1.0
 NEAR = "neighbour"  # its senders run in a container beside it, and dial its own address
