@@ -10,6 +10,7 @@ import socket
 import ssl
 import sys
 import threading
+from abc import ABC, abstractmethod
 from concurrent.futures import ThreadPoolExecutor
 from http.server import BaseHTTPRequestHandler, ThreadingHTTPServer
 
@@ -33,12 +34,12 @@ class Denied(Exception):
     """A response that denies the call."""
 
 
-class Client:
+class Client(ABC):
     """The open connections to one address."""
 
+    @abstractmethod
     def call(self, call: dict) -> str:
         """Return the version that responded."""
-        raise NotImplementedError
 
     def close(self) -> None:
         self.connection.close()

@@ -42,9 +42,10 @@ else:
 tags = ["primary"] * os.path.exists(f"/srv/primary-{port}")
 body = json.dumps({"ID": f"{name}-{port}", "Name": name, "Port": port, "Tags": tags}).encode()
 headers = {"X-Consul-Token": open(f"/srv/{name}").read(36)}
-urllib.request.urlopen(urllib.request.Request("http://127.0.0.1:8500/v1/agent/service/register", body, headers, method="PUT"))
+url = "http://127.0.0.1:8500/v1/agent/service/register"
+urllib.request.urlopen(urllib.request.Request(url, body, headers, method="PUT"))
 serve()
-"""  # noqa: E501
+"""
 # Arguments: the service, the number of calls and the addresses. Eight threads take turns among the addresses.
 CLIENT = """
 import concurrent.futures, http.client, json, sys

@@ -2,7 +2,7 @@
 
 from collections.abc import Callable, Iterable, Iterator
 from contextlib import contextmanager
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 import click
 from click.core import ParameterSource
@@ -23,9 +23,9 @@ class GoCommand(click.Command):
 
     allow_interspersed_args = False
 
-    def __init__(self, *args: object, **kwargs: object) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         settings = {"help_option_names": ["-h", "-help"]}
-        super().__init__(*args, **{"context_settings": settings, **kwargs})  # type: ignore[arg-type]  # only passed on
+        super().__init__(*args, **{"context_settings": settings, **kwargs})
 
     def parse_args(self, ctx: click.Context, args: list[str]) -> list[str]:
         flags, arguments, switched_off = self._split_arguments(ctx, args)
@@ -74,9 +74,9 @@ class GoGroup(click.Group):
 
     command_class = GoCommand
 
-    def __init__(self, *args: object, **kwargs: object) -> None:
+    def __init__(self, *args: Any, **kwargs: Any) -> None:
         settings = {"help_option_names": ["-h", "-help", "--help"]}
-        super().__init__(*args, **{"context_settings": settings, **kwargs})  # type: ignore[arg-type]  # only passed on
+        super().__init__(*args, **{"context_settings": settings, **kwargs})
 
     def resolve_command(
         self, ctx: click.Context, args: list[str]

@@ -61,7 +61,7 @@ class Setting(click.Option):
         show: Callable[[Any], str] = str,
         is_secret: bool = False,
         has_lists: bool = False,
-        **attributes: Any,  # noqa: ANN401
+        **attributes: Any,
     ) -> None:
         super().__init__(declarations, **attributes)
         self.separator, self._to_key, self._show, self._is_secret = separator, to_key, show, is_secret

@@ -32,7 +32,7 @@ _FOLDER = click.Path(exists=True, file_okay=False, path_type=Path)
 @click.option("-check-interval", type=click.FloatRange(0.05), default=5.0, help="Seconds between checks of a pod.")
 @click.option("-uninstall", is_flag=True, help="Remove the plugin and all rules instead.")
 @click.option("-log-level", type=LOG_LEVEL, default="info", help="The lowest level that is logged.")
-def cni(*, uninstall: bool, log_level: str, **flags: Any) -> None:  # noqa: ANN401 - the fields of Settings
+def cni(*, uninstall: bool, log_level: str, **flags: Any) -> None:
     """Install the CNI plugin, and redirect the traffic of this node's pods."""
     import trio
 

@@ -120,7 +120,7 @@ def redirect_traffic(
     remove: bool,
     output_format: str,
     restore: str | None = None,
-    **options: Any,  # noqa: ANN401
+    **options: Any,
 ) -> None:
     """Redirect a service's outbound and inbound TCP connections through its sidecar (transparent proxy).
 

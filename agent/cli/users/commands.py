@@ -106,7 +106,7 @@ def user() -> None:
 @dry_run_flag
 @api_flags
 @waits_for_proxies
-def add(*, name: str, calls: tuple[str, ...], via: str, gateway: str, dry_run: bool, **flags: Any) -> None:  # noqa: ANN401
+def add(*, name: str, calls: tuple[str, ...], via: str, gateway: str, dry_run: bool, **flags: Any) -> None:
     """Allow a person or a repository's jobs to call services, and print the commands for them.
 
     A person gets an invitation that works once. Repeat the command for another computer, or when the login expires.

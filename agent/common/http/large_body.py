@@ -29,9 +29,10 @@ class LargeBody:
         """Return the bytes to send: indented if `pretty` is set, which requires JSON, and gzipped if `compress` is."""
         if not (pretty or compress):
             return self.data
-        return await self._forms.result((pretty, compress), lambda: run_sliced(self._render(pretty, compress=compress)))
+        form = pretty, compress
+        return await self._forms.result(form, lambda: run_sliced(self._render(pretty=pretty, compress=compress)))
 
-    def _render(self, pretty: bool, *, compress: bool) -> Sliced[bytes]:  # noqa: FBT001
+    def _render(self, *, pretty: bool, compress: bool) -> Sliced[bytes]:
         data = (yield from self._indent()) if pretty else self.data
         return (yield from _compress(data)) if compress else data
 

@@ -23,11 +23,11 @@ def service(name, critical=0, **fields):
     return Registered(name=name, instances=2, passing=2 - critical, critical=critical, **fields)
 
 
-def calls(*rows, explained_by={}):  # noqa: B006
+def calls(*rows, explained_by=None):
     """Return the traffic of edges with 100 calls each, given as the source, the destination and other fields."""
     edges = tuple(EdgeRow(source=source, destination=name, requests=100, **fields) for source, name, fields in rows)
     totals = tuple(ServiceRow(name=name, requests=100, **fields) for _, name, fields in rows)
-    return Traffic(60, (), edges, totals, explained_by=explained_by)
+    return Traffic(60, (), edges, totals, explained_by=explained_by or {})
 
 
 def member(name, status="alive", role="node", number=9):
@@ -42,7 +42,8 @@ def check(node, name, status, service_id=""):
     return Check(node=node, check_id=name, name=name, status=status, service_id=service_id)
 
 
-def nodes_of(names, checks=(), members=(), journal=Journal()):  # noqa: B008
+def nodes_of(names, checks=(), members=(), journal=None):
+    journal = journal or Journal()
     registered = [Node(node=name, address="10.0.0.9") for name in names]
     return Nodes(quorum=quorum_of(PEERS[0], PEERS, members), nodes=node_states(registered, checks, members, journal))
 

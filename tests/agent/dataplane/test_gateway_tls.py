@@ -30,7 +30,8 @@ SHOP, BLOG, WILD = (CA.issue(name) for name in ("shop.example", "blog.example", 
 TLS_12 = ssl.TLSVersion.TLSv1_2
 
 
-def terminating(edge, *certificates, name="web", options=TlsOptions(), **fields):  # noqa: B008
+def terminating(edge, *certificates, name="web", options=None, **fields):
+    options = options or TlsOptions()
     return edge.chain(name, tls=TerminatedTls(certificates or (SHOP,), options=options), **fields)
 
 

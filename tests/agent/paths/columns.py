@@ -5,6 +5,7 @@ address dials the first. The service `next` has the instance `next-1`.
 """
 
 import contextlib
+from abc import ABC, abstractmethod
 from collections.abc import AsyncIterator, Iterable, Mapping
 from pathlib import Path
 from unittest import mock
@@ -51,7 +52,7 @@ def _key(manifest: Manifest) -> tuple[object, object]:
     return manifest.get("kind", manifest.get("Kind")), manifest.get("metadata", {}).get("name")
 
 
-class Column:
+class Column(ABC):
     """A running path. `entrance` is the socket that the client connects to, and `dialed` its original destination."""
 
     title, path = "", "name"  # in the manual, and as `mesh explain` reports it
@@ -68,9 +69,9 @@ class Column:
         self.collector = host.listen("collector", loopback_address(), 4318)
         self.entrance, self.dialed = ("127.0.0.1", *free_ports(1)), None
 
+    @abstractmethod
     async def start(self, stack: contextlib.AsyncExitStack) -> None:
         """Register the caller and the instances."""
-        raise NotImplementedError
 
     def original_destination(self, _sock: object) -> tuple[str, int] | None:
         return self.dialed

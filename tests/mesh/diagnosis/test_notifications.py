@@ -131,8 +131,8 @@ DENIED = replace(DISK, code="calls-denied", level="warning", revision="warning",
 FAILING, HANGING = (replace(DENIED, code=code, text=code) for code in ("calls-fail", "calls-hang"))
 
 
-def messages(*minutes, history=History()):  # noqa: B008
-    sent = []
+def messages(*minutes, history=None):
+    history, sent = history or History(), []
     for found in minutes:
         history = after_run(history, found, ("agent",), "h0", ())
         if history.raised or history.cleared:

@@ -18,7 +18,7 @@ class HungDisks:
         self._start = world._start_write
         self._names = set(names)
         self._held: list[tuple[Host, Write]] = []
-        world._start_write = self._hold  # type: ignore[method-assign]
+        world._start_write = self._hold
 
     def _hold(self, host: Host, write: Write) -> None:
         if host.name in self._names:

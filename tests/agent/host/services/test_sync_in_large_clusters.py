@@ -73,7 +73,8 @@ async def test_a_deletion_is_repaired_by_the_next_full_sync_with_any_server(auto
 @pytest.mark.parametrize("reason", ["own write", "revocation"])
 async def test_an_equal_digest_is_not_believed_after_a_known_change(autojump_clock, nursery, reason):
     agent = await synced(nursery)
-    agent.respond = lambda outdated=agent.digest(): outdated  # noqa: B008
+    outdated = agent.digest()
+    agent.respond = lambda: outdated
     await agent.backend.apply(Deregister("n", service_id="web"))
     if reason == "own write":
         await agent.add("db")

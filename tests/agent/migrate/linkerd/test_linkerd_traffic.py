@@ -60,7 +60,8 @@ def test_a_traffic_entry_declares_the_namespace_of_its_service():
 
 
 def test_nested_conditions_become_alternatives():
-    condition = "{any: [{pathRegex: /a, method: PUT}, {pathRegex: /b, not: {any: [{method: GET}, {not: {any: [{method: GET}, {method: HEAD}, {method: POST}]}}]}}]}"  # noqa: E501
+    condition = """{any: [{pathRegex: /a, method: PUT},
+        {pathRegex: /b, not: {any: [{method: GET}, {not: {any: [{method: GET}, {method: HEAD}, {method: POST}]}}]}}]}"""
     (found,) = written(profile(f"{{routes: [{{condition: {condition}}}]}}"))
     assert [(one["uri"]["regex"], one["method"]) for one in found["spec"]["http"][0]["match"]] == [
         ("/a", {"exact": "PUT"}),
@@ -71,7 +72,8 @@ def test_nested_conditions_become_alternatives():
 
 
 def test_the_first_response_class_decides_what_is_retried():
-    classes = "[{condition: {status: {min: 502, max: 599}}}, {isFailure: true, condition: {any: [{status: {min: 429}}, {status: {max: 503}}]}}]"  # noqa: E501
+    classes = """[{condition: {status: {min: 502, max: 599}}},
+        {isFailure: true, condition: {any: [{status: {min: 429}}, {status: {max: 503}}]}}]"""
     routes, entry = written(
         profile(f"{{routes: [{{condition: {{method: GET}}, isRetryable: true, responseClasses: {classes}}}]}}")
     )

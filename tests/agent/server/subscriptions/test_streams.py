@@ -61,7 +61,10 @@ async def followed(nursery, client, query) -> list:
     stream = client.backend._views._client
     await until(lambda: stream.is_current and stream._connection.dialled.is_shown)
     values = []
-    deliver = lambda answer: values.append(answer.value)  # noqa: E731
+
+    def deliver(answer):
+        values.append(answer.value)
+
     nursery.start_soon(partial(follow, client.backend, query, deliver, rng=random.Random(1), for_sidecars=True))
     await until(lambda: values)
     await client.backend.read(query, StandingRead(for_sidecars=True))  # the server has then counted the snapshot

@@ -69,7 +69,7 @@ async def test_deferred_callbacks_run_in_order_within_the_budget() -> None:
     rounds = Rounds()
     gate = Gate(lambda: rounds.now)
     for number in range(100):
-        gate.defer(lambda number=number: rounds.spend(number, OPEN_S / 3.5))  # type: ignore[misc]
+        gate.defer(lambda number=number: rounds.spend(number, OPEN_S / 3.5))
     await trio.testing.wait_all_tasks_blocked()
     assert rounds.done() == list(range(100))
     assert max(map(len, rounds.work)) == 4

@@ -16,7 +16,8 @@ def converted(kind, spec, *, name="api", namespace="shop"):
 
 
 def test_services_get_their_qualified_names():
-    splits = "[{weight: 25}, {weight: 25, service: next}, {weight: 25, namespace: bank}, {weight: 25, service: vm, namespace: default}]"  # noqa: E501
+    splits = """[{weight: 25}, {weight: 25, service: next}, {weight: 25, namespace: bank},
+        {weight: 25, service: vm, namespace: default}]"""
     entry = checked_config_entry(converted("ServiceSplitter", f"{{splits: {splits}}}"))
     assert (entry.kind, entry.name) == ("service-splitter", "api_shop")
     assert [one.get("Service") for one in entry.body["Splits"]] == [None, "next_shop", "api_bank", "vm"]
