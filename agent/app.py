@@ -6,7 +6,7 @@ import signal
 import socket
 import sys
 from collections.abc import AsyncIterator, Awaitable, Callable, Iterator, Sequence
-from contextlib import AbstractContextManager, ExitStack, nullcontext, suppress
+from contextlib import AbstractContextManager, ExitStack, closing, nullcontext, suppress
 from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING
@@ -386,7 +386,8 @@ class Agent:
                 await self._serve_until_stopped(host)
         finally:
             self._nursery = None
-            await host.stop(drain=False)  # also runs after a failed start; does not block
+            with closing(host.workers):  # a cancellation interrupts `stop`
+                await host.stop(drain=False)  # also runs after a failed start; does not block
         _LOG.info("%s stopped", config.node_name)
 
     def _make_api(self, config: AgentConfig, host: Host) -> Api:

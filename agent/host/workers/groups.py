@@ -81,6 +81,7 @@ class HostWorkers:
 
     def remove(self, supervisor: WorkerSupervisor) -> None:
         """Forget a gateway's supervisor that has stopped."""
+        supervisor.close()
         del self._gateways[supervisor]
         self._former_starts += supervisor.starts
 
@@ -134,6 +135,11 @@ class HostWorkers:
         async with trio.open_nursery() as nursery:
             for supervisor in (self.sidecars, *self._gateways):
                 nursery.start_soon(partial(supervisor.stop, drain=drain, as_replaced=as_replaced))
+
+    def close(self) -> None:
+        """Close every supervisor. See `WorkerSupervisor.close`."""
+        for supervisor in (self.sidecars, *self._gateways):
+            supervisor.close()
 
 
 class WorkersWithTraffic:

@@ -328,6 +328,10 @@ class WorkerSupervisor:
         for worker in (*self.workers, *self.replaced):
             worker.is_released = True
         self._scope.cancel()
+        self.close()
+
+    def close(self) -> None:
+        """Release the listening sockets and a temporary directory. `stop` does that too, unless it is cancelled."""
         self._sockets.close_all()
         self._directory.remove()
 

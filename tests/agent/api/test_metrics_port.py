@@ -76,6 +76,14 @@ async def test_the_port_serves_only_metrics_and_needs_no_other_setting():
         assert response.text.endswith("# EOF\n")
 
 
+async def test_a_cancelled_agent_leaves_no_temporary_directory(tmp_path_factory, monkeypatch):
+    monkeypatch.setattr("tempfile.tempdir", str(folder := tmp_path_factory.mktemp("t")))
+    async with running() as (_, port):
+        await scraped(port, "\nconsul_raft_leader 1\n")
+        assert list(folder.iterdir())
+    assert not list(folder.iterdir())
+
+
 @pytest.mark.parametrize(("is_anonymous", "status"), [(False, 403), (True, 200)])
 async def test_with_acls_a_scrape_needs_its_own_token_unless_that_is_turned_off(is_anonymous, status):
     async with running(acl=ACL, telemetry=Telemetry(anonymous_metrics=is_anonymous)) as (api, port):
