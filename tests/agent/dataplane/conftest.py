@@ -4,6 +4,7 @@ from types import SimpleNamespace
 
 import pytest
 
+from agent.dataplane.upstream.idle_relay import IdleRelay
 from tests.agent.dataplane.own_sidecars import AUTHORITY, World
 from tests.support.gateways.gateway_listeners import Edge
 from tests.support.sidecars import transport
@@ -43,6 +44,9 @@ async def world_of(nursery):
     yield make
     for world in worlds:
         world.tables.close()
+        for handler in world.reactor.handlers():
+            if isinstance(handler, IdleRelay):  # it would close at its deadline, but the reactor stops first
+                handler.abort()
         world.reactor.turn()
         assert world.reactor.faults == 0
         world.app_listener.close()
