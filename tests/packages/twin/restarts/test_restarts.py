@@ -19,9 +19,10 @@ from tests.packages.twin.stack import CLIENT, HOSTS, MESH, PLAIN, SIDES
 from tests.packages.twin.table import RESULTS, Counts, Row, check
 from tests.packages.workload_hosts import PREVIOUS_RELEASE
 from tests.support.agents.processes import wait_until
+from tests.support.host.needs import needs_packages
 from tests.support.host.sizes import sized
 
-pytestmark = pytest.mark.skipif("MESH_PACKAGES" not in os.environ, reason="run `.ci/run twin`")
+pytestmark = needs_packages
 
 ROUNDS = int(os.environ.get("TWIN_ROUNDS", sized(20)))
 IDLE_S = 30 * ROUNDS
