@@ -21,7 +21,7 @@ os.environ.pop("KUBERNETES_SERVICE_HOST", None)  # the tests' agents behave as o
 os.environ["PATH"] = f"{TESTS.parent / '.tools/bin'}{os.pathsep}{os.environ['PATH']}"
 
 from tests.support.crashes import plugin as crash_plugin  # noqa: E402
-from tests.support.host import expected_failures, resume_plugin, seed_plugin, size_plugin  # noqa: E402
+from tests.support.host import resume_plugin, seed_plugin, size_plugin  # noqa: E402
 from tests.support.host.clocks import simulated_clock  # noqa: E402
 from tests.support.sidecars.cluster_defaults import opposite_setting  # noqa: E402
 
@@ -70,7 +70,6 @@ def pytest_configure(config: pytest.Config) -> None:
     resume_plugin.register(config)
     config.pluginmanager.register(seed_plugin)
     config.pluginmanager.register(size_plugin)
-    config.pluginmanager.register(expected_failures)
     config.pluginmanager.register(crash_plugin)
 
 

@@ -38,9 +38,9 @@ def test_a_release_keeps_the_steps_for_the_data_of_its_predecessor(heading, earl
     assert f"\n### Data of {version_in(earlier)}\n" in NOTES[heading]
 
 
-def test_the_page_of_test_results_has_the_saved_results_and_todays_expected_failures():
+def test_the_page_of_test_results_has_the_saved_results():
     jobs = sorted(re.findall(r"^job_([\w-]+)\(", (ROOT / ".ci/run").read_text(), re.MULTILINE))
     rows = list(csv.DictReader((ROOT / SAVED_RESULTS).read_text().splitlines(), delimiter="\t"))
     generate = runpy.run_path(str(ROOT / ".ci/results_page.py"))["page"]
-    page = generate(version_in(VERSION), jobs, rows, (ROOT / "tests/expected_failures.toml").read_text())
+    page = generate(version_in(VERSION), jobs, rows)
     assert (ROOT / RESULTS_PAGE).read_text() == page, "run `.ci/run status --save`"

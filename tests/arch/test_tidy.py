@@ -1,6 +1,7 @@
 """Rules that no linter knows: the size of functions, leftovers, and what importing a module may cost."""
 
 import ast
+import re
 import subprocess
 import sys
 import tomllib
@@ -50,6 +51,11 @@ def test_no_function_is_too_long(modules):
 def test_no_module_has_unfinished_work(modules):
     words = ("TODO", "FIXME", "XXX", "NotImplementedError")
     assert [(path, word) for path, module in modules.items() for word in words if word in module.text] == []
+
+
+def test_no_test_is_expected_to_fail():
+    marker = re.compile(r"\b(mark|pytest)\.xfail\b")
+    assert [path for path in (ROOT / "tests").rglob("*.py") if marker.search(path.read_text())] == []
 
 
 def test_every_module_has_a_docstring(modules):
