@@ -56,9 +56,9 @@ def wait_for_reason(subject, *agents):
         wait_until(lambda agent=agent: names_the_fix(agent.log.read_text(), subject), why=agent.log.read_text)
 
 
-def start_secondary(start, primary, release):
+def start_secondary(start, primary, release, *flags):
     joins = f"-retry-join-wan={primary.address}", "-retry-interval-wan=250ms", '-hcl=primary_datacenter = "dc1"'
-    return start("s2", *SERVER, "-datacenter=dc2", *joins, release=release)
+    return start("s2", *SERVER, "-datacenter=dc2", *joins, *flags, release=release)
 
 
 def replicate(primary, secondary, name):
@@ -126,7 +126,7 @@ def test_a_secondary_that_is_too_old_is_rejected_until_it_has_the_previous_relea
 def test_a_secondary_gets_no_entries_while_one_of_its_agents_is_too_old(start):
     primary = start("s1", *SERVER, OPEN)
     primary.wait_ready()
-    secondary = start_secondary(start, primary, ACCEPTED)
+    secondary = start_secondary(start, primary, ACCEPTED, OPEN)
     replicate(primary, secondary, "before")
     old = start("old", "-datacenter=dc2", f"-retry-join={secondary.gossip_address}", release=TOO_OLD)
     wait_for_reason("datacenter dc2 has agents", primary, secondary)
