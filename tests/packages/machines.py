@@ -55,10 +55,11 @@ until setpriv --pdeathsig=TERM "$@"; do
     [ ! -p "$power" ] || read -r _ <"$power"
 done
 """
-# The arguments are the lower layer, the work folder and the deb.
+# The arguments are the lower layer, the work folder and the folder of the deb.
 _INSTALL = """mount -t overlay overlay -o "lowerdir=$1,upperdir=$2/upper,workdir=$2/work,volatile" "$2/root"
 mount --rbind /dev "$2/root/dev"
-dpkg --root="$2/root" --log=/dev/null --install "$3"
+mount --bind "$3" "$2/root/mnt"
+env -i PATH=/usr/sbin:/usr/bin chroot "$2/root" sh -c 'dpkg --install /mnt/mesh_*.deb'
 """
 
 
@@ -205,8 +206,7 @@ def _installed_layers(root: Path, packages: Path) -> str:
     work = lasting_folder("mesh-layer-")
     for part in ("upper", "work", "root"):
         (work / part).mkdir()
-    (deb,) = packages.glob("mesh_*.deb")
-    command = ["unshare", "--mount", "--net", "sh", "-ec", _INSTALL, "sh", _layers(root), work, deb]
+    command = ["unshare", "--mount", "--net", "sh", "-ec", _INSTALL, "sh", _layers(root), work, packages]
     subprocess.run(command, stdin=subprocess.DEVNULL, check=True, timeout=DEADLINE_S)
     return f"{work}/upper:{_layers(root)}"
 
