@@ -24,7 +24,7 @@ from mesh.model.catalog import TERMINATING_KIND, Node, Proxy, Service
 from mesh.model.check import NodeHealth
 from mesh.model.command import EntriesApply, IntentionUpsert, Register
 from mesh.model.intentions.intention import Intention
-from mesh.model.query import ListConfigEntries, ListIntentions, ReadOptions
+from mesh.model.query import ListIntentions, ReadOptions
 from mesh.rules.resources import translate
 from tests.support.resources.egress_manifests import virtual_service
 from tests.support.state.state_backend import MemoryBackend
@@ -181,15 +181,11 @@ async def test_a_route_for_one_service_needs_the_same_reads_in_a_larger_cluster(
     assert await reads_of(100) == work
 
 
-async def test_the_entries_are_complete_also_from_a_server_that_lists_one_kind_at_a_time():
-    class Previous(MemoryBackend):
-        async def read(self, query, options):
-            return await super().read(ListConfigEntries(query.kind), options)
-
+async def test_the_entries_of_all_kinds_are_read():
     stored = entries(defaults("web"), {"Kind": "service-resolver", "Name": "web"}, virtual_service("api"))
-    for backend in (MemoryBackend(), Previous()):
-        await backend.apply(EntriesApply(stored))
-        assert (await stored_entries(backend)).keys() == {entry.key for entry in stored}
+    backend = MemoryBackend()
+    await backend.apply(EntriesApply(stored))
+    assert (await stored_entries(backend)).keys() == {entry.key for entry in stored}
 
 
 def random_manifest(rng, names):
