@@ -1,4 +1,4 @@
-# A tag such as v0.9.0 publishes the packages, the image and the chart under this repository's name, if every job passes.
+# A tag such as v0.11.0 publishes the packages, the image and the chart under this repository's name, if every job passes.
 # A manual run on a branch only builds the files.
 name: Release
 

@@ -7,7 +7,7 @@ from collections.abc import Callable, Iterable
 from tests.support.agents.processes import wait_until
 
 SETTLE_S = 90  # the failures of a deployment leave the window of one minute
-# These describe the machine that runs the tests, its load, and the uncompiled build.
+# These describe the machine that runs the tests, its load, and a build with MESH_COMPILE=0.
 _OF_MACHINE = """disk-low host-disk-low memory-low files-low host-files-low host-clock-unsynchronized gossip-timeouts
 sandbox-gap not-compiled"""
 

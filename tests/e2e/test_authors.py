@@ -182,6 +182,7 @@ def test_auto_sidecars_waives_only_the_permission_for_the_sidecars_name(root):
     wait_until(lambda: not root.call("GET", "/v1/health/connect/cart"))
 
 
+@pytest.mark.timing  # a sidecar declines calls by tag once its agent has been down for 12 s
 @needs_history
 @each_upgrade
 def test_an_upgrade_fails_no_call_and_gives_the_key_only_to_the_application_with_the_permission(tmp_path, release):

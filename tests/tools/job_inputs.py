@@ -57,7 +57,7 @@ OWN_TESTS = {
     "packages": "packages/(?!twin/)",
     "pythons": "mesh/",
     "scripts": "k8s/run",
-    "timing": "acceptance/|k8s/(?!conformance/)|packages/",
+    "timing": "acceptance/|e2e/test_authors|k8s/(?!conformance/)|packages/",
     "twin": "packages/twin/",
     "workloads-smoke": "packages/test_smoke",
 }

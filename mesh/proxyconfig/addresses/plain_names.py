@@ -44,12 +44,12 @@ def name_prefixes(virtual_network: str) -> tuple[str, ...]:
 
 
 def addresses_of(row: VirtualIp) -> ServiceAddresses | None:
-    """Return the other addresses of a service, or None if the server is too old to report them."""
+    """Return the other addresses of a service, or None if the row does not have them."""
     return row.addresses if isinstance(row, AddressedService) else None
 
 
 def namespace_in(row: VirtualIp, otherwise: str) -> str:
-    """Return the namespace of a service's instances, or `otherwise` if the server is too old to report it."""
+    """Return the namespace of a service's instances, or `otherwise` if the row does not have it."""
     addresses = addresses_of(row)
     if addresses is None:
         return otherwise
