@@ -96,7 +96,7 @@ def test_an_upgrade_from_open_ports_closes_none_and_new_rules_crash_no_older_nft
         assert not older_nft_works()
 
         host.require(INSTALL_STOPPED)
-        host.eventually("mesh intention list")
+        host.eventually("mesh catalog services", "shop")
         host.require(f"mesh service add api -port 8001 && {redirect} && nft flush ruleset")
         host.eventually("mesh redirect-traffic -show", shown)
         assert older_nft_works()
