@@ -33,7 +33,8 @@ COMPOSE_ROOT = DEBIAN_ROOT.with_name("compose-root")  # likewise
 SMOKE_ROOT = DEBIAN_ROOT.with_name("smoke-root")  # likewise
 NEWEST_DOCKER = DEBIAN_ROOT.with_name("newest-docker")  # likewise; DOCKER=newest lays it over COMPOSE_ROOT
 DEADLINE_S = 600.0  # for a command or a boot
-WAIT_S = 60.0  # for a condition, unless a test gives a reason for more
+WAIT_S = 60.0  # for a condition
+LONG_WAIT_S = 180.0  # for one that follows a boot, or a timer of Mesh that takes up to a minute itself
 DATA_DISK = "/mnt/data"
 _ENVIRONMENT = ("PATH=/usr/local/sbin:/usr/local/bin:/usr/sbin:/usr/bin", "HOME=/root", "LANG=C.UTF-8")
 _CGROUPS = Path("/sys/fs/cgroup")
@@ -127,7 +128,7 @@ class Machine:
 
     def _wait_for_boot(self) -> None:
         self.init_pid = self._find_init(self.init_pid)
-        self.eventually("systemctl is-active basic.target")
+        self.eventually("systemctl is-active basic.target", timeout_s=LONG_WAIT_S)
 
     def run(self, command: str) -> tuple[int, str]:
         """Run a shell command as root. Return its status and its output."""
@@ -291,7 +292,7 @@ def machines(
             for name, network in zip(names, networks, strict=True)
         ]
         for machine in booted:
-            machine.eventually("systemctl is-active multi-user.target")
+            machine.eventually("systemctl is-active multi-user.target", timeout_s=LONG_WAIT_S)
             stack.enter_context(crashes.watching(machine.journal))
             if "CI" in os.environ:  # a fixture does not learn that a test has failed
                 stack.callback(_save_journal, machine)

@@ -11,7 +11,7 @@ from pathlib import Path
 import pytest
 
 from tests.packages.journal import WATCHDOG
-from tests.packages.machines import COMPOSE_ROOT, machines
+from tests.packages.machines import COMPOSE_ROOT, LONG_WAIT_S, machines
 from tests.packages.twin.events import PARTS
 from tests.packages.workload_hosts import IMAGE, INSTALL, RCLONE, RECEIVER, printed_after, write, write_unit
 from tests.support import crashes
@@ -78,7 +78,8 @@ def hosts():
 def first_finding(host, pattern):
     """Wait until the first finding matches, and return its fix."""
     output = host.eventually(
-        f"mesh check >/run/findings; cat /run/findings; head -1 /run/findings | grep -qE '{pattern}'"
+        f"mesh check >/run/findings; cat /run/findings; head -1 /run/findings | grep -qE '{pattern}'",
+        timeout_s=LONG_WAIT_S,
     )
     assert not re.search("firewall|open port", output)
     return output.splitlines()[0].rpartition(" -> ")[2]
@@ -178,7 +179,7 @@ def test_a_unit_and_a_site_leave_without_a_server_which_catches_up(hosts):
         assert "not stored the removal of second, shop.example" in host.run("mesh check")[1]
     finally:
         server.require("systemctl start mesh")
-    host.eventually("! ls /etc/mesh.d/removals/*")
+    host.eventually("! ls /etc/mesh.d/removals/*", timeout_s=LONG_WAIT_S)
     assert not re.search("second|edge|shop.example", server.require("mesh intention list; mesh get httproute || true"))
     host.require(f"{EXPOSE} && mesh service add second -port 9002 -unit second")
     wait_until_healthy(host)
@@ -238,7 +239,7 @@ def test_a_copy_by_rclone_and_the_recovery_key_replace_a_lost_disk(hosts):
     host.require(f"{RCLONE} && mkdir /srv/copies && systemd-run rclone serve webdav --addr :7001 /srv/copies")
     newest = "$(ls copies/* | tail -1) -recovery-key @recovery.key"
     decode = "mesh snapshot decode -recovery-key @recovery.key $(ls copies/* | tail -1)"
-    server.eventually(f'rclone copy "{remote}" copies && {decode} | grep -c a2VwdA==')
+    server.eventually(f'rclone copy "{remote}" copies && {decode} | grep -c a2VwdA==', timeout_s=LONG_WAIT_S)
     server.eventually("(mesh check -format json || true) | grep 'has copied.*the last success was'")
     server.require(
         "systemctl stop mesh; systemctl kill mesh; sleep 2; find /var/lib/mesh /etc/mesh.d -mindepth 1 -delete"

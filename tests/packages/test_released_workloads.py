@@ -3,7 +3,7 @@
 import pytest
 
 from agent.system.built import VERSION
-from tests.packages.machines import WORKLOADS_ROOT
+from tests.packages.machines import LONG_WAIT_S, WORKLOADS_ROOT
 from tests.packages.registering import APPLICATION, define
 from tests.packages.workload_hosts import (
     IMAGE,
@@ -31,7 +31,7 @@ API = "curl -fsS --oauth2-bearer $(cat /var/lib/mesh/host-token) 127.0.0.1:8500/
 
 
 def assert_only_allowed_calls_pass(host):
-    host.eventually("docker exec web timeout 10 wget -qO- api", "unit")
+    host.eventually("docker exec web timeout 10 wget -qO- api", "unit", timeout_s=LONG_WAIT_S)
     host.eventually("mesh service run api curl -sS -m 10 web", "container")
     address = host.require("docker inspect -f '{{range .NetworkSettings.Networks}}{{.IPAddress}}{{end}}' web")
     for target in ("127.0.0.1:9000", f"{address}:8000"):

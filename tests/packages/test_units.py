@@ -9,6 +9,7 @@ from contextlib import contextmanager
 
 import pytest
 
+from tests.packages.machines import LONG_WAIT_S
 from tests.packages.workload_hosts import ADMIT_CALLERS, INSTALL, UDP, workload_hosts, write, write_unit
 
 # It exits at the signal, without finishing its requests, and listens on all addresses.
@@ -251,7 +252,9 @@ def test_after_a_boot_no_sidecar_of_a_unit_listens_before_the_rules_exist(front,
     back.require("systemctl mask mesh-workloads")
     try:
         back.reboot()
-        back.eventually("journalctl -u mesh -p warning", "mesh-workloads has not loaded its rules")
+        back.eventually(
+            "journalctl -u mesh -p warning", "mesh-workloads has not loaded its rules", timeout_s=LONG_WAIT_S
+        )
         assert not back.require(listeners)
     finally:
         back.require("systemctl unmask mesh-workloads && systemctl start mesh-workloads")

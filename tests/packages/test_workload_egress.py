@@ -7,6 +7,7 @@ import shlex
 import pytest
 
 from tests.packages.external_hosts import ADDRESS, ADDRESS_V6, ECHO_PORT, MOUNTS, OTHER_ADDRESS, install
+from tests.packages.machines import LONG_WAIT_S
 from tests.packages.workload_hosts import IMAGE, PODMAN, UDP, workload_hosts, write, write_unit
 from tests.support.resources.egress_manifests import manifest, service_entry
 
@@ -283,7 +284,8 @@ def test_an_application_keeps_its_own_tls_to_a_host_with_tls_origination(host):
     assert "pass the sidecar" not in host.require("mesh diff -f rules.yaml")
     try:
         host.run("systemctl stop mesh; systemctl kill -s KILL mesh")  # the workers too
-        host.eventually(f"docker exec encrypting-web {OTHER}")  # its listener waits a minute for the next agent
+        # Its listener waits a minute for the next agent.
+        host.eventually(f"docker exec encrypting-web {OTHER}", timeout_s=LONG_WAIT_S)
         for run in runs:
             expect(run, (WWW, OTHER), [plain])
     finally:
