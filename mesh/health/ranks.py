@@ -79,7 +79,7 @@ def rank_of(row: ServiceHealth, *, only_passing: bool = False) -> Rank:
 
 
 def confirms_calls(row: ServiceHealth) -> bool:
-    """Return whether an instance's sidecar decides on calls with a condition. Envoy and one without an agent do not."""
+    """Return whether an instance's sidecar decides on calls with a condition. Envoy and one without checks do not."""
     is_typed = any(check.cause is not None for check in row.checks)
     return is_typed and row.service.kind == SIDECAR_KIND and ENVOY_RULES_KEY not in row.service.meta
 
@@ -88,7 +88,9 @@ def _may_serve_alone(row: ServiceHealth, *, has_failed: bool) -> bool:
     """Return whether callers may try an instance whose agent is silent."""
     if confirms_calls(row):
         return all(check.is_repeatable for check in row.checks if not shows_silence(check))
-    return not has_failed and row.service.kind not in ("", SIDECAR_KIND)  # a gateway has no role
+    # A gateway has no role, and a built-in sidecar for which the agent runs no check has no result that could change.
+    is_envoy_sidecar = row.service.kind == SIDECAR_KIND and ENVOY_RULES_KEY in row.service.meta
+    return not has_failed and bool(row.service.kind) and not is_envoy_sidecar
 
 
 def has_warning(row: ServiceHealth) -> bool:
