@@ -47,11 +47,11 @@ def migrate_data_dir(config: AgentConfig, node_id: str) -> None:
         Step(1, partial(_leave_mesh_gateways_unmanaged, folder)),
         Step(1, partial(_match_sidecars_to_parents, folder)),
         Step(1, partial(_rename_reserved_checks, folder)),
-        Step(1, partial(_give_results_causes, folder)),
         Step(1, partial(_respell_config_keys, folder)),
         Step(1, partial(_report_tag_cache_limit, folder, config.dns)),
     )
     migrate_folder(folder, steps)
+    _give_results_causes(folder)  # 0.10.0 has left such results in format 1, and a new format would end the rollback
 
 
 # ---- caches
@@ -216,9 +216,9 @@ class _ResultCause(msgspec.Struct, frozen=True, kw_only=True):
 
 def _give_results_causes(folder: Path) -> None:
     """Give each stored result without a cause the one in its output."""
-    given = dict(_read_all(folder / "checks/state", _ResultCause))
-    for path, result in _read_all(folder / "checks/state", StoredResult):
-        if given[path].cause is None and (cause := cause_in(result.output)):
+    without_cause = {path for path, result in _read_all(folder / "checks/state", _ResultCause) if result.cause is None}
+    for path, result in _read_all(folder / "checks/state", StoredResult) if without_cause else ():
+        if path in without_cause and (cause := cause_in(result.output)):
             _write(path, replace(result, cause=cause))
 
 

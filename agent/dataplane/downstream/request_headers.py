@@ -16,6 +16,7 @@ from mesh.proxy.health.confirmation import CONDITION_HEADER
 from mesh.proxy.http_exchange import Plan, plan_of_call
 from mesh.proxy.replies import DECLINED
 from mesh.proxy.retries.retry import OVERRIDE_HEADERS
+from mesh.proxy.sidecar_config import IDLE_TIMEOUT_S
 from mesh.proxy.telemetry.otlp_queue import is_export
 from mesh.proxy.telemetry.trace_context import TRACE_HEADERS, TraceContext
 from mesh.proxyconfig.listener import HttpConfig
@@ -114,7 +115,8 @@ class RequestHeaders:
         is_call = request.http2 and is_grpc(request)
         if not is_call and has_deadline:
             is_call = deadline_s(request) > 0.0
-        if self._adds_expected_timeout:
+        # A cluster peer may have sidecars of level 13, which raise their idle timeout to the value of this header.
+        if self._adds_expected_timeout or plan.request_timeout_s > IDLE_TIMEOUT_S:
             expected_s = plan.request_timeout_s
             if plan.until_head and is_call:
                 expected_s = 0.0  # the default timeout does not apply to these calls; see `plan_of_call`

@@ -1,6 +1,10 @@
-"""The fields of a login provider that specify its users. A provider must list its users, or allow all."""
+"""The fields of a login provider that specify its users, and their stored form.
+
+A provider must list its users, or allow all. `allowAllUsers` is stored beside the providers.
+"""
 
 import re
+from collections.abc import Iterator
 from typing import Final
 
 from mesh.errors import InvalidField
@@ -11,7 +15,7 @@ from mesh.rules.traffic.fields import Table
 ALLOW_ALL: Final = "allowAllUsers"
 _EMAILS, _DOMAINS, _GROUPS, _CLAIMS = _LISTS = ("allowedEmails", "allowedDomains", "allowedGroups", "allowedClaims")
 HOW_TO_SPECIFY: Final = f"list its users in {', '.join(_LISTS[:-1])} or {_LISTS[-1]}, or set {ALLOW_ALL}: true"
-_OPEN_LOGINS: Final = "openLogins"  # in settings that PREVIOUS has stored: the providers that allow all users
+_OPEN_LOGINS: Final = "openLogins"  # in the stored settings: the names of the providers that allow all users
 _DOMAIN: Final = r"[a-z0-9][-a-z0-9]*(?:\.[a-z0-9][-a-z0-9]*)*"
 _EXACT: Final = r"(?s)(?!\*\Z).+", "an exact value"
 _TEXTS: Final = Many(Leaf("text"), whole=True)
@@ -63,3 +67,18 @@ def lacks_users(settings: Table, provider: Table) -> bool:
     own = provider.table("oidc")
     is_open = own.flag(ALLOW_ALL) or is_stored_as_open(settings, provider)
     return "oidc" in provider and not (is_open or any(field in own for field in _LISTS))
+
+
+def with_open_logins(settings: Table) -> dict[str, object]:
+    """Return mesh-wide settings in their stored form."""
+    providers = settings.tables("extensionProviders")
+    if not any(ALLOW_ALL in one.table("oidc") for one in providers):
+        return settings.plain()
+    names = [one.text("name") for one in providers if one.table("oidc").flag(ALLOW_ALL)]
+    return settings.plain() | {"extensionProviders": list(_without_flag(providers)), _OPEN_LOGINS: names}
+
+
+def _without_flag(providers: tuple[Table, ...]) -> Iterator[dict[str, object]]:
+    for provider in providers:
+        own = {field: value for field, value in provider.table("oidc").plain().items() if field != ALLOW_ALL}
+        yield provider.plain() | {"oidc": own} if own else provider.plain()

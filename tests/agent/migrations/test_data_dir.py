@@ -146,6 +146,7 @@ def test_stored_inputs_are_deleted_if_a_release_without_them_has_received_rules(
 async def test_a_stored_result_without_a_cause_gets_the_one_in_its_output(tmp_path, stored, cause):
     state = await restored(tmp_path)
     await state.add_check(check_definition({"Name": "pod", "TTL": "1h"}))
+    (tmp_path / "format").write_text("1\n")
     result = {"check_id": "pod", "status": "critical", "output": "The pod is not ready, or is terminating"}
     path = LocalFiles(tmp_path).result("pod", None).path
     path.parent.mkdir(exist_ok=True)

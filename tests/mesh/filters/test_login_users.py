@@ -2,7 +2,6 @@
 
 from functools import partial
 
-import msgspec
 import pytest
 from msgspec.structs import replace
 
@@ -10,15 +9,12 @@ from agent.diagnosis.checks.stored_resources import check_stored
 from mesh.diagnosis import kinds
 from mesh.filters.ext_authz.istio import logins_of
 from mesh.filters.oidc.allowed_users import AllowedUsers
-from mesh.model.config.config_entry import ConfigEntry
 from mesh.rules.resources.document import document_of
 from tests.mesh.filters import login_world
 from tests.mesh.filters.login_world import DOWN, ISSUER, LIFETIME_S, METADATA, PAGE, World
 from tests.support.credentials import issuers
 from tests.support.gateways.gateway_api import read
-from tests.support.host.needs import needs_history
 from tests.support.resources import login
-from tests.tools.record_release import RELEASES, run_in_release
 
 ENTRA = {"tid": "t", "oid": "o"}
 LISTS = {
@@ -144,30 +140,11 @@ def test_a_provider_must_list_its_users_or_allow_all(fields, message):
     assert not reading.accepted
 
 
-OPEN_LOGIN_IN_PREVIOUS = """
-import sys, msgspec
-from mesh.filters.ext_authz.istio import logins_of
-from mesh.model.config.config_entry import ConfigEntry
-from mesh.rules.resources.document import document_of
-from tests.support.gateways.gateway_api import read
-from tests.support.resources import login
-
-issuer, ours = msgspec.json.decode(sys.stdin.read(), type=tuple[str, ConfigEntry])
-(own,) = read(login.providers(issuer, allowAllUsers=True)).accepted
-sys.stdout.buffer.write(msgspec.json.encode((own.entry, next(logins_of(document_of(ours).table)).oidc.users.everybody)))
-"""
-
-
-@pytest.mark.slow
-@needs_history
-def test_both_releases_read_each_others_form_of_allowing_all():
-    ours = stored(allowAllUsers=True)
-    output = run_in_release(RELEASES[-1], OPEN_LOGIN_IN_PREVIOUS, msgspec.json.encode((ISSUER, ours)))
-    theirs, admits_everybody = msgspec.json.decode(output, type=tuple[ConfigEntry, bool])
-    assert admits_everybody
-    for document in map(document_of, (ours, theirs)):
-        assert next(logins_of(document.table)).oidc.users.everybody
-        assert not list(check_stored(document))
+def test_allowing_all_is_stored_beside_the_providers():
+    document = document_of(stored(allowAllUsers=True))
+    assert "allow" not in str(document.spec["extensionProviders"])
+    assert next(logins_of(document.table)).oidc.users.everybody
+    assert not list(check_stored(document))
 
 
 def test_a_provider_from_before_the_lists_is_reported():

@@ -11,6 +11,7 @@ from typing import Any, Final
 from msgspec.structs import replace
 
 from mesh.diagnosis.causes import no_effect
+from mesh.filters.login.users import with_open_logins
 from mesh.proxy.routing.external_match import is_ip_address
 from mesh.rules.resources.document import MESH_CONFIG, Document
 from mesh.rules.resources.istio.identity_labels import ignored_override
@@ -58,7 +59,7 @@ def stored_form(document: Document) -> Document:
         document, spec=with_standard_filters(document.table), by_operator=bool(ignored_override(document))
     )
     if document.kind == MESH_CONFIG:
-        return document
+        return replace(document, spec=with_open_logins(document.table))
     if not has_mesh_wide_selector(document):
         return replace(document, spec=with_target_list(document.spec))
     field, member = _SELECTORS_BY_KIND[document.kind]

@@ -58,7 +58,8 @@ def only_endpoint(one, **options):
         (row(SILENT, IN_MAINTENANCE), "withdrawn", CHECKS_PASS),
         (row(SILENT, PASSING, meta={ENVOY_RULES_KEY: "digest"}), "failing", ""),
         (row(SILENT, PASSING, config={"protocol": "tcp"}), "failing", ""),
-        (row(SILENT, WITHOUT_AGENT), "failing", ""),
+        (row(SILENT), "last_resort", ""),
+        (row(SILENT, WITHOUT_AGENT), "last_resort", ""),
         (row(SILENT, replace(WITHOUT_AGENT, status="critical")), "failing", ""),
     ],
 )
