@@ -134,7 +134,7 @@ def assert_rows(server: Shell) -> None:
     expect_status(server, "localhost:8500/v1/agent/self", 403)
     tls = read(server, "/v1/operator/tls")
     assert (tls["Required"], tls["ClientsByToken"], tls["Revoked"]) == (True, True, ["stolen"])
-    assert read(server, "/v1/config/proxy-defaults/global")["Config"]["protocol"] == "auto"
+    assert re.search(r"(?m)^protocol +auto ", server.require("mesh defaults"))
     assert read(server, "/v1/connect/intentions/check?source=other&destination=api") == {"Allowed": False}
     assert read(server, "/v1/acl/auth-method/sso")["Config"]["OIDCDiscoveryURL"] == ISSUER
     assert [one["Addresses"] for one in read(server, "/v1/acl/tokens") if one.get("Addresses")] == [["10.78.0.9"]]

@@ -45,7 +45,7 @@ def test_nothing_is_installed_where_pod_security_denies_the_node_agent(installat
     assert ("violates PodSecurity" in output, installation.secrets()) == (True, {})
     assert "mesh-setup-pods" not in kubectl("get", "rolebindings", installation.flag)
     skipped = installation.hook("modes={sidecar}")
-    assert ("Error" in skipped, "cannot test whether the nodes" in skipped) == (False, True)
+    assert ("Error" in skipped, "cannot test whether the nodes" in skipped) == (False, True), skipped
     run(*output.split("`")[1].split())
     assert "Error" not in installation.hook()
 

@@ -43,7 +43,7 @@ def server(tmp_path_factory):
 
 
 def has_entries(agent):
-    return agent.request("GET", f"/v1/config/proxy-defaults/global?token={TOKEN}")[0] == 200
+    return agent.request("GET", f"/v1/config/cluster-defaults/global?token={TOKEN}")[0] == 200
 
 
 @pytest.fixture

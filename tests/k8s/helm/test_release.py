@@ -33,9 +33,10 @@ def secrets():
 
 
 def test_the_secrets_that_a_chart_once_rendered_outlast_the_upgrade_and_the_uninstallation():
-    upgrade(checkout("2151a103") / "charts/mesh")
-    upgrade(checkout(RELEASES[-1]) / "charts/mesh")
+    for commit in ("2151a103", "89038bac"):  # the second keeps the Secrets that the first has rendered
+        upgrade(checkout(commit) / "charts/mesh")
     before = secrets()
+    upgrade(checkout(RELEASES[-1]) / "charts/mesh")
     upgrade()
     assert secrets() == before
     assert "kind: Secret" not in run("helm", "get", "manifest", "mesh", OWN)

@@ -116,5 +116,5 @@ async def test_a_large_tree_is_read_at_every_agent_and_deleted_on_every_server()
         with pytest.raises(NotFound):
             await relayed(Part(b"unknown", first.rest.start))
         await client.write(KvDelete("big/", recurse=True), KvSet("big/new"))
-        assert (await relayed(first.rest)).start == first.rest.start  # the result outlives the deletion
+        assert keys[first.rest.start].encode() in (await relayed(first.rest)).value  # it outlives the deletion
         await until(lambda: all(list(one.cluster.store.kv.rows) == ["big/new"] for one in cluster.servers()))
