@@ -97,6 +97,7 @@ def recorded_hosts(release: str, folder: Path, running: tuple[str, ...] = HOSTS)
                 shells[name].require(
                     f"echo {shlex.quote(msgspec.json.encode(FINAL).decode())} >/var/lib/mesh/upgrade-check"
                 )
+            shells[name].require("[ ! -d /etc/mesh.d/closed-ports ] || mesh workloads close-ports")  # as at a boot
             shells[name].require("systemctl start mesh")
         yield tuple(shells.values())
 
