@@ -23,7 +23,7 @@ metadata: {{ toJson $metadata }}
 rules:
 - {apiGroups: [""], resources: [configmaps], verbs: [create]}
 - {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-installation], verbs: [get, patch]}
-- {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-without-hooks], verbs: [get]}
+- {apiGroups: [""], resources: [configmaps], resourceNames: [mesh-controller, mesh-without-hooks], verbs: [get]}
 - {apiGroups: [coordination.k8s.io], resources: [leases], resourceNames: [mesh-controller], verbs: [get]}
 - {apiGroups: [batch], resources: [jobs], resourceNames: [mesh-setup], verbs: [get, patch]}
 # The check before an upgrade: the installed release, its agents' HTTP API, and the list

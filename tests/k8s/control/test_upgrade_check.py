@@ -31,6 +31,7 @@ def server(tmp_path_factory):
     rendered = Installation(folder).rendered(*SETTINGS, chart=previous_chart())
     settings = json.loads(rendered["ConfigMap", "mesh-server"]["data"]["server.json"])
     del settings["retry_join"]
+    settings["open_admission"] = True  # in place of the Secret's gossip key
     settings["acl"]["tokens"] = {"initial_management": TOKEN}
     agent = AgentProcess("server", folder, "-proxy-workers=1", settings=settings, checkout=checkout(RELEASES[-1]))
     agent.start()
