@@ -28,7 +28,7 @@ from mesh.wire import encode
 from tests.support.host.loopback import free_ports
 from tests.support.state.state_backend import WallClock
 
-pytestmark = pytest.mark.slow
+pytestmark = [pytest.mark.slow, pytest.mark.extended]
 
 ROOT = "00000000-0000-0000-0000-00000000000a"
 DB = "/v1/health/service/db"

@@ -15,7 +15,7 @@ from tests.support.host.needs import needs_history
 from tests.support.peers.socket_peers import Application
 from tests.tools.record_release import RELEASES, ROOT, checkout
 
-pytestmark = needs_history
+pytestmark = [pytest.mark.extended, needs_history]
 
 OLDER = "member: c1: runs 0.9.0, and would be rejected"
 

@@ -9,7 +9,7 @@ import pytest
 from tests.support.agents.processes import AgentProcess, wait_until
 from tests.support.host.deadlines import DEADLINE_S
 
-pytestmark = pytest.mark.e2e
+pytestmark = [pytest.mark.e2e, pytest.mark.extended]
 
 PROBE_PORT = 8505
 

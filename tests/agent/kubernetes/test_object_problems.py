@@ -433,6 +433,7 @@ async def test_a_long_series_of_objects_is_delayed_only_up_to_the_budget(cluster
 
 
 @pytest.mark.slow
+@pytest.mark.extended
 async def test_a_thousand_routes_get_each_status_and_event_once_in_ten_minutes_and_two_terms(cluster, simulated_clock):
     cluster.delays[ANALYSIS] = 8
     async with cluster.controller():

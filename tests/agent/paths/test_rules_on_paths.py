@@ -17,7 +17,7 @@ from tests.agent.paths.peers import GRPC, PROTOCOLS
 from tests.agent.paths.rows import ROWS, Row
 from tests.agent.paths.table import NO, OWN, TABLE, YES
 
-pytestmark = [pytest.mark.slow, pytest.mark.sources]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.sources]
 
 
 async def observe(column: Column, row: Row, manifests) -> str:

@@ -31,7 +31,7 @@ from tests.support.agents.workers import REPOSITORY, WorkerProcess, metrics_text
 from tests.support.host.deadlines import DEADLINE_S
 from tests.tools.record_release import RELEASES, run_in_release
 
-pytestmark = [pytest.mark.slow, pytest.mark.filterwarnings("ignore::ResourceWarning")]
+pytestmark = [pytest.mark.slow, pytest.mark.extended, pytest.mark.filterwarnings("ignore::ResourceWarning")]
 
 ROLLBACK = """
 import pathlib, sys, trio
