@@ -41,6 +41,8 @@ class Level(IntEnum):
     AUTOMATIC_INTENTIONS_YIELD = 137  # to the primary's restrictions; a secondary's labels have their own
     ONE_SET_OF_DEFAULTS = 138  # the built-in defaults are stored, a restore migrates rows, and checks have causes
     NO_OLD_FORMS = 139  # no cause is read from a check's output, and a resource has one spec
+    EXACT_RESTORES = 140  # a restore replaces rules and keys, and keeps only what is not a rule
+    ADMISSION_LIST = 141  # one list of entries decides which hosts join
 
 
 LEVEL: Final = max(Level).value
