@@ -37,7 +37,7 @@ from agent.system.net.endpoints import resolve
 from agent.system.tasks.backoff import Backoff
 from mesh.ca.agents import proof
 from mesh.diagnosis.causes import Cause, Caused, as_caused
-from mesh.errors import Code, MeshError, NoLeader, Refused, Unreachable
+from mesh.errors import Code, MeshError, Refused, Unreachable
 from mesh.gossip.links import is_linked
 from mesh.gossip.stream import GREETING_SERVERS_MAX, Greeting
 from mesh.model.security.agent_tls import Stage
@@ -96,17 +96,16 @@ class Applicant:
         self.operators_joins = 0
         """The number of `mesh join` commands in flight."""
         self._inquiries = 0
-        self._was_denied = False
         gossip.answer_greeting = self._answer_greeting
         gossip.resolve_key_mismatch = self._resolve_key_mismatch
-        gossip.expects_other_keys = lambda: port.trust.has_generated_key
+        gossip.expects_other_keys = lambda: port.trust.has_generated_key or certificate.is_kept_waiting
         port.subscribe(self._handle_change)
         pool.foreign_server_found.add(self._log_replaced_servers)
 
     @property
     def has_found_cluster(self) -> bool:
         """True while an existing cluster may admit this agent, which then must not found another."""
-        return self._inquiries > 0 or self._was_denied
+        return self._inquiries > 0 or self._certificate.is_kept_waiting
 
     @property
     def problem(self) -> Caused:
@@ -273,7 +272,7 @@ class Applicant:
                 except MeshError as error:
                     errors.append(error)
                 else:
-                    self._pending, self._was_denied, self._other_cluster = None, False, Caused("")
+                    self._pending, self._other_cluster = None, Caused("")
                     return seeds
             raise self._failure(lead, errors)
 
@@ -281,7 +280,6 @@ class Applicant:
         """Return the most telling of the servers' errors, and plan a retry if this agent only has to wait."""
         errors = sorted(errors, key=lambda one: (one.code != Code.NEEDS_APPROVAL, isinstance(one, Unreachable)))
         error = errors[0] if errors else Unreachable("no server is known")
-        self._was_denied = isinstance(error, Refused | NoLeader) and not self._port.shown.is_certified
         if error.code in (Code.NEEDS_APPROVAL, Code.NO_LEADER, Code.ALREADY_EXISTS):
             self._retry_later(lead)
         elif self._pending == lead:

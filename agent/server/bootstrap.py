@@ -7,10 +7,14 @@ candidates start with an empty log and receive it by replication.
 
 A server with `bootstrap_expect` 1 tries its join addresses before it bootstraps. If those addresses belong to an
 existing cluster, bootstrapping would create a second cluster that could take over the existing cluster's clients.
+
+A server that an existing cluster has kept waiting never bootstraps. Otherwise servers that are re-imaged in turn would
+found an empty cluster once the last former server is gone. It stores that fact, and passes it on to other new servers.
 """
 
 import logging
 from collections.abc import Callable
+from pathlib import Path
 
 import trio
 
@@ -18,6 +22,7 @@ from agent.cluster.gossip.servers import ServerList, ServerMember
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, BootstrapCall, BootstrapResponse, decode_result
 from agent.server.raft.driver import RaftDriver
+from agent.system.files import replace_file
 from agent.system.logs.repeats import OnceLog
 from agent.system.net.addresses import join_address
 from mesh.errors import MeshError
@@ -28,18 +33,25 @@ RETRY_S = 0.5
 RESPONSE_S = 5.0
 PATIENCE_S = 10.0  # delay before logging what this server is waiting for
 ALONE_S = 60.0  # delay before a single server bootstraps although its join addresses do not respond
+AWAITING_FILE = "awaits-cluster"  # in the raft folder
 
 
 class Bootstrapper:
     """A task that bootstraps Raft once all expected servers are present and agree."""
 
-    def __init__(self, raft: RaftDriver, servers: ServerList, pool: RpcPool, *, node_id: str, expect: int) -> None:
+    def __init__(
+        self, raft: RaftDriver, servers: ServerList, pool: RpcPool, *, node_id: str, expect: int, folder: Path | None
+    ) -> None:
         self._raft = raft
         self._servers = servers
         self._pool = pool
         self._node_id = node_id
         self._expect = expect
         self._once = OnceLog(_LOG)
+        self._path = None if folder is None else folder / AWAITING_FILE
+        self._awaits_cluster = self._path is not None and self._path.exists()
+        self.is_kept_waiting: Callable[[], bool] = lambda: False
+        """Callback that is true once an existing cluster has responded, and has not admitted this server."""
         self.may_find_others: Callable[[], bool] = lambda: False
         """Callback that is true while this server is alone and still trying to join. Set it before `run`."""
         self.has_found_cluster: Callable[[], bool] = lambda: False
@@ -50,14 +62,38 @@ class Bootstrapper:
         task_status.started()
         began_at = trio.current_time()
         while not self._raft.has_state():
-            candidates = self.candidates() if self._expect and self._has_tried_joining(began_at + ALONE_S) else ()
-            if candidates and candidates[0] == self._node_id and await self._all_servers_agree(candidates):
+            if self.is_kept_waiting():
+                self._await_cluster()
+            may_begin = self._expect and not self._awaits_cluster
+            candidates = self.candidates() if may_begin and self._has_tried_joining(began_at + ALONE_S) else ()
+            if may_begin and await self._all_servers_agree(candidates):
                 self._begin(candidates)
                 return
             if trio.current_time() >= began_at + PATIENCE_S:
                 self._log_missing()
             with trio.move_on_after(RETRY_S):
                 await self._servers.changed()
+        if self._path is not None and self._awaits_cluster:
+            await trio.Path(self._path).unlink(missing_ok=True)
+
+    def _await_cluster(self) -> None:
+        if self._path is not None and not self._awaits_cluster:
+            try:
+                replace_file(self._path, b"")
+            except OSError as error:
+                _LOG.error("cannot write %s, so this server may found a cluster after a restart: %s", self._path, error)
+        self._awaits_cluster = True
+
+    @property
+    def founding_advice(self) -> str:
+        """The steps by which an operator gives up the cluster that this server awaits, or ""."""
+        if not (self._awaits_cluster and self._expect) or self._raft.has_state():
+            return ""
+        removal = f", delete {self._path} on each," if self._path else ","
+        return (
+            "if all servers of that cluster are lost, restart one new server with `-restore BACKUP`. For an empty "
+            f"cluster instead, stop all waiting servers{removal} and start them again"
+        )
 
     def _has_tried_joining(self, until: float) -> bool:
         if self.has_found_cluster():
@@ -81,6 +117,8 @@ class Bootstrapper:
 
     async def answer(self, _: BootstrapCall) -> BootstrapResponse:
         """Tell another server whether this server has Raft state, and which initial voters it expects."""
+        if self._awaits_cluster and not self._raft.has_state():
+            return BootstrapResponse(has_state=False, awaits_cluster=True)
         return BootstrapResponse(self._raft.has_state(), self.candidates())
 
     def candidates(self) -> tuple[str, ...]:
@@ -105,7 +143,9 @@ class Bootstrapper:
     def _log_missing(self) -> None:
         """Log why the cluster has not bootstrapped, if servers or settings are missing."""
         names = sorted(server.name for server in self._servers.all() if server.alive and not server.is_replica)
-        if self.has_found_cluster() or any(server.cluster_id for server in self._servers.all()):
+        if advice := self.founding_advice:
+            self._log_once(f"this server waits to join an existing cluster, and founds no other; {advice}")
+        if self._awaits_cluster or any(server.cluster_id for server in self._servers.all()):
             return  # that cluster's leader will add this server
         own = self._servers.get(self._node_id)
         if own is not None and own.is_replica:
@@ -126,7 +166,10 @@ class Bootstrapper:
             )
 
     async def _all_servers_agree(self, candidates: tuple[str, ...]) -> bool:
-        others = [server for server in self._servers.all() if server.alive and server.node_id != self._node_id]
+        """Return whether this server is to bootstrap. The other new servers ask too, to learn of an awaited cluster."""
+        is_first = candidates[:1] == (self._node_id,)
+        alive = (server for server in self._servers.all() if server.alive and server.node_id != self._node_id)
+        others = [server for server in alive if is_first or not server.cluster_id]
         agreed: list[bool] = []
 
         async def ask(server: ServerMember) -> None:
@@ -136,7 +179,7 @@ class Bootstrapper:
             for server in others:
                 nursery.start_soon(ask, server)
         # Gossip may have changed the candidates during the calls.
-        return all(agreed) and candidates == self.candidates() and not self._raft.has_state()
+        return is_first and all(agreed) and candidates == self.candidates() and not self._raft.has_state()
 
     async def _agrees(self, server: ServerMember, candidates: tuple[str, ...]) -> bool:
         try:
@@ -147,7 +190,10 @@ class Bootstrapper:
         except MeshError as error:
             _LOG.debug("asking %s before bootstrapping: %s", server.name, error)
             return False
-        if response.has_state:
+        if response.awaits_cluster:
+            self._await_cluster()
+            return False
+        if response.has_state and candidates[:1] == (self._node_id,):
             self._log_once(f"{server.name} is part of a cluster already: waiting for its leader to add this server")
             return False
         # A server that chose other candidates might bootstrap with them.

@@ -243,7 +243,12 @@ class ServerCluster(Cluster):
             raft_folder=config.raft_folder,
         )
         self._bootstrapper = Bootstrapper(
-            self.raft, self.servers, self._pool, node_id=node_id, expect=config.expected_voters
+            self.raft,
+            self.servers,
+            self._pool,
+            node_id=node_id,
+            expect=config.expected_voters,
+            folder=config.raft_folder,
         )
         self.servers.serves = lambda server: server.cluster_id in ("", self.store.cluster_id)
         secondaries = self._remote.older_agents if config.token_datacenter == config.datacenter else tuple
@@ -451,8 +456,10 @@ class ServerCluster(Cluster):
             has_own_authority=lambda: self._trust.authority() is not None or self.leadership.is_leader,
         )
         self._bootstrapper.has_found_cluster = lambda: self.applicant.has_found_cluster
+        self._bootstrapper.is_kept_waiting = lambda: self._own_certificate.is_kept_waiting
         if self.wan is not None:
             self.backend.is_in_wan_pool = self._may_introduce
+            self.wan.gossip.expects_other_keys = self._bootstrapper.is_kept_waiting
         self._introductions = Introductions(authority, self._pool, self._remote.all, config.token_datacenter)
         self._closing = Closing(
             self.store,
@@ -843,8 +850,9 @@ class ServerCluster(Cluster):
         self._raft_store.close()
 
     def join_statistics(self) -> dict[str, str]:
-        """Return the `join` section of /v1/agent/self, with the message for a revoked server."""
-        return super().join_statistics() | {"revocation": self.leadership.revocation}
+        """Return the `join` section of /v1/agent/self, with the messages for a revoked or a waiting server."""
+        own = {"revocation": self.leadership.revocation, "founding_advice": self._bootstrapper.founding_advice}
+        return super().join_statistics() | own
 
     def statistics(self) -> dict[str, dict[str, str]]:
         """Return this server's sections of the `Stats` object in /v1/agent/self, with Consul's key names."""

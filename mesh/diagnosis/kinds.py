@@ -185,6 +185,7 @@ SERVER_REVOKED = _REVOKED_SERVER.kind("server-revoked", "The cluster has revoked
 _JOIN = Check(group="cluster", name="join")
 JOIN_FAILED = _JOIN.kind("join-failed", "This agent cannot join its cluster.", "failure", "warning")
 JOIN_NEEDS_APPROVAL = _JOIN.kind("join-needs-approval", "This agent waits for an approval to join.", "failure")
+AWAITS_CLUSTER = _JOIN.kind("awaits-cluster", "This server knows of a cluster, and founds no other.", "warning")
 OTHER_CLUSTER = _JOIN.kind("other-cluster", "The servers belong to another cluster than this agent.", "failure")
 
 _NEW_HOSTS = Check(group="cluster", name="new hosts", topic="new hosts")

@@ -23,7 +23,7 @@ from mesh.ca import agents
 from mesh.ca.admission import approval_command
 from mesh.ca.agents import proof
 from mesh.ca.parsing import converting_errors
-from mesh.errors import Code, MeshError, Refused
+from mesh.errors import Code, MeshError, NoLeader, Refused
 from mesh.model.security.agent_tls import AgentRole, AgentRoot, AgentTrust
 from mesh.wire import encode
 
@@ -162,12 +162,17 @@ class AgentCertificate:
         self._stored = saved if saved.chain_pem else None
         self._round = trio.CancelScope()
         self._has_update = trio.Event()
-        self._was_denied = False
+        self._was_denied = self._lacked_leader = False
 
     @property
     def is_denied_admission(self) -> bool:
         """True if this agent has no certificate, because a server has denied its request."""
         return self._was_denied and not self._port.shown.is_certified
+
+    @property
+    def is_kept_waiting(self) -> bool:
+        """True if this agent has no certificate, although a server of a cluster has responded to its request."""
+        return (self._was_denied or self._lacked_leader) and not self._port.shown.is_certified
 
     async def run(self) -> None:
         """Obtain and renew this agent's certificate, and save each change to disk, until cancelled."""
@@ -295,6 +300,9 @@ class AgentCertificate:
             is_waiting = error.code == Code.NEEDS_APPROVAL
             self.approval_command = approval_command(self._node, self._role, self.pin) if is_waiting else ""
             self._has_update.set()
+            raise
+        except NoLeader:
+            self._lacked_leader = True
             raise
         # Only a generated key is lost with its cluster. The next one must prove the operator's.
         known = self._port.trust.has_generated_key if is_move else bool(self._port.trust.roots)

@@ -603,6 +603,8 @@ class GossipDriver:
 
     def _log(self, reason: str, text: str) -> None:
         """Log `text`, at most once every 10 seconds for each `reason`, with a count of the suppressed messages."""
+        if self.keyring is None and self.expects_other_keys():
+            return  # this agent is not admitted yet, and members still contact the one that had its address
         self._repeats.log(reason, logging.INFO if reason in _QUIET_REASONS else logging.WARNING, "%s", text)
 
     # TCP, outbound.

@@ -15,7 +15,7 @@ from agent.cluster.state.backend import Backend
 from agent.system.tasks.backoff import Backoff
 from agent.system.tasks.polling import poll_until
 from agent.system.tasks.turn import Turn
-from mesh.errors import MeshError, NoLeader
+from mesh.errors import Code, MeshError, NoLeader
 from mesh.model.query import Consistency, IndexedResult, ReadOptions, ReadQuery, StandingRead
 from mesh.subscriptions.messages import Report
 
@@ -150,8 +150,9 @@ async def follow_reads[QueryResultT](
                 pause_s = backoff.fail()
                 if trio.current_time() - started >= _HELD_S:
                     pause_s = 0.0
+                is_outage = error.code in (Code.NO_LEADER, Code.NO_SERVERS)  # logged once for the whole host
                 _LOG.log(
-                    logging.WARNING if backoff.failures == 3 else logging.DEBUG,
+                    logging.WARNING if backoff.failures == 3 and not is_outage else logging.DEBUG,
                     "%s: %s; keeping the last answer, trying again in %.1f s",
                     name,
                     error,

@@ -549,11 +549,12 @@ class BootstrapResponse(msgspec.Struct, frozen=True):
     """A server's bootstrap status.
 
     `candidates` holds the sorted node IDs of the servers with which it would bootstrap a cluster. It is empty until all
-    expected servers have appeared.
+    expected servers have appeared. A server that `awaits_cluster` knows of an existing one, and founds no other.
     """
 
     has_state: bool
     candidates: tuple[str, ...] = ()
+    awaits_cluster: bool = False
 
 
 class BootstrapCall(Call[BootstrapResponse], frozen=True, tag="bootstrap"):

@@ -220,7 +220,10 @@ class RpcServer:
             reasons = leaves_of(error)
             if any(isinstance(reason, ProtocolError | ssl.SSLError) for reason in reasons):
                 self.counters["connections_malformed"] += 1
-                self._repeats.warning("malformed", "closed the connection from %s: %s", peer, reasons[0])
+                # Members reject a server that is not admitted yet.
+                is_rejected = isinstance(reasons[0], ssl.SSLError) and not self._tls.shown.is_certified
+                level = logging.DEBUG if is_rejected else logging.WARNING
+                self._repeats.log("malformed", level, "closed the connection from %s: %s", peer, reasons[0])
             elif all(isinstance(reason, Unreachable | OSError | trio.BrokenResourceError) for reason in reasons):
                 _LOG.debug("the connection from %s ended: %s", peer, reasons[0])
             else:

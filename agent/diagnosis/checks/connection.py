@@ -90,9 +90,13 @@ def check_connection(
         if not leader:
             yield Finding.of(kinds.NO_LEADER, "no leader is known", f"fix this host's {local[-1].name} first")
         return
+    if advice := join.get("founding_advice"):
+        yield Finding.of(kinds.AWAITS_CLUSTER, "this server waits for an existing cluster, and founds no other", advice)
+    is_among_new_servers = advice and len(members) > 1 and not any(CLUSTER_TAG in one.tags for one in members)
     if not leader and (step := join.get("next_step")):
         kind = kinds.JOIN_NEEDS_APPROVAL if join["cause"] == Cause.NEEDS_APPROVAL else kinds.OTHER_CLUSTER
         yield Finding.of(kind, join["last_error"], step)
+    if not leader and (join.get("next_step") or is_among_new_servers):
         yield Finding.of(kinds.NO_LEADER, "no leader is known", "make this agent join its cluster")
         return
     yield from _check_identities(own, members)

@@ -1,13 +1,16 @@
 """An agent's way into a closed cluster, and out of a lost one."""
 
 import random
+from contextlib import suppress
 
 import pytest
+import trio
 
 from agent.cluster import applicant
 from agent.cluster.ca.agent_certificate import FILE
-from agent.common.rpc.calls import TrustCall
+from agent.common.rpc.calls import AgentTlsCall, RequireTls, TrustCall
 from agent.common.rpc.pool import call_once
+from agent.server.bootstrap import AWAITING_FILE, RETRY_S
 from mesh.errors import Unreachable
 from mesh.model.command import KvSet
 from mesh.model.security.agent_tls import Stage
@@ -31,6 +34,45 @@ async def test_servers_that_are_referred_to_each_other_by_a_stale_member_still_f
         second = await new.start_server("s2")
         await closed(first, second)
         assert first.cluster.store.cluster_id != server.cluster.store.cluster_id
+
+
+@pytest.mark.parametrize("gossip_key", [b"", OWN_KEY], ids=["generated key", "operator's key"])
+async def test_servers_that_know_of_a_cluster_found_another_only_when_their_operator_asks(tmp_path, gossip_key):
+    async def start(*names):
+        for name in names:
+            (tmp_path / name).mkdir(exist_ok=True)
+            await new.start_server(name, tmp_path / name, gossip_key=gossip_key)
+
+    async def stop(*names):
+        for name in names:
+            await new.agents.pop(name).kill()
+
+    async def stay_without_a_cluster():
+        await until(lambda: all(one.cluster.join_statistics()["founding_advice"] for one in new.servers()))
+        await trio.sleep(2 * RETRY_S)
+        assert not any(one.cluster.raft.has_state() for one in new.servers())
+
+    async with world(expect=1, closes=True) as old, world(expect=2, closes=True) as new:
+        server = await old.start_server("old", gossip_key=gossip_key)
+        await closed(server)
+        await server.backend.ask(AgentTlsCall(RequireTls(required=True, servers_by_token=True)))
+        await start("s2")
+        with suppress(Unreachable):
+            await new.agents["s2"].cluster.gossip.join(["{}:{}".format(*server.cluster.gossip.address)])
+        await stay_without_a_cluster()
+        await server.kill()
+        await stop("s2")
+        await start("s2", "s3")  # s3 has never met the cluster
+        await stay_without_a_cluster()
+        await stop("s2", "s3")
+        await start("s3", "s1")
+        await stay_without_a_cluster()
+
+        await stop("s1", "s3")
+        for name in ("s1", "s3"):
+            (tmp_path / name / "raft" / AWAITING_FILE).unlink()
+        await start("s1", "s3")
+        await new.wait_for_leader()
 
 
 async def test_a_client_on_the_same_machine_follows_a_rebuilt_server_that_has_the_same_key():

@@ -9,6 +9,7 @@ import trio.testing
 
 from agent.cluster.gossip.servers import CLUSTER_TAG, ServerList, server_tags
 from agent.server.bootstrap import PATIENCE_S, Bootstrapper
+from mesh.errors import Unreachable
 from mesh.gossip.events import MemberJoined
 from mesh.gossip.members import Member
 
@@ -17,6 +18,10 @@ def server(name: str, expect: int, cluster: str = "") -> MemberJoined:
     tags = server_tags(datacenter="dc1", node_id=name, rpc_port=8300, expect=expect, build="1")
     tags |= {CLUSTER_TAG: cluster} if cluster else {}
     return MemberJoined(Member(name, "10.0.0.1", 8301, tags, "alive", 1, 5, 2, 2, 5, 4))
+
+
+async def unreachable(*_arguments: object, **_options: object) -> bytes:
+    raise Unreachable("these servers exist only in gossip")
 
 
 @pytest.mark.parametrize(
@@ -36,11 +41,12 @@ async def test_a_server_without_a_cluster_eventually_logs_what_is_missing(
     said: str,
 ) -> None:
     servers, nobody = ServerList("dc1", random.Random(1)), SimpleNamespace(has_state=lambda: False)
+    pool = SimpleNamespace(call=unreachable)
     for one in (server("s1", expect), *others):
         servers.handle_event(one)
     with trio.move_on_after(PATIENCE_S - 1):
-        await Bootstrapper(nobody, servers, None, node_id="s1", expect=expect).run()
+        await Bootstrapper(nobody, servers, pool, node_id="s1", expect=expect, folder=None).run()
     assert not caplog.messages
     with trio.move_on_after(3 * PATIENCE_S):
-        await Bootstrapper(nobody, servers, None, node_id="s1", expect=expect).run()
+        await Bootstrapper(nobody, servers, pool, node_id="s1", expect=expect, folder=None).run()
     assert [said in text for text in caplog.messages] == [True] * bool(said)
