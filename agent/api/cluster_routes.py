@@ -203,6 +203,7 @@ class ClusterRoutes:
                 runtime,
                 part=lambda token, call: backend.on_behalf(token).ask(call),
                 folder=config.data_dir or None,
+                cut_calls=cut_calls,
             ).routes(),
             *DiagnosticsApi(
                 lambda token, call: backend.on_behalf(token).ask(call), self._client_report if is_own else tuple

@@ -58,6 +58,7 @@ def load_state(meta: ArchiveMeta, chunks: Iterable[bytes], now_s: float) -> Stor
     store = restore_store(chunks, written_at=index)
     store.restored_index = index
     delete_invitations(store, index)
+    store.catalog.virtual_ips.skip_unknown()
     if not store.cluster_id:
         raise Refused("the backup was saved before its cluster had a CA; use a later one")
     return store

@@ -182,10 +182,14 @@ class IntentionUpsert(msgspec.Struct, frozen=True, tag=True):
 
 
 class IntentionDelete(msgspec.Struct, frozen=True, tag=True):
-    """A command to delete an intention. It succeeds even if the intention does not exist."""
+    """A command to delete an intention. It succeeds even if the intention does not exist.
+
+    With `removes_user`, the source is a user that is being removed, and a restore does not bring the intention back.
+    """
 
     source: str
     destination: str
+    removes_user: bool = False
 
 
 class LabelCallersSet(msgspec.Struct, frozen=True, kw_only=True, tag=True):
@@ -360,20 +364,22 @@ class Transaction(msgspec.Struct, frozen=True, tag=True):
 class RestoreChunk(msgspec.Struct, frozen=True, tag=True):
     """A command that carries one piece of a zlib-compressed snapshot (`mesh.state.snapshot`) to restore.
 
-    A chunk at `offset` 0 starts a restore and cancels any other restore in progress.
+    A chunk at `offset` 0 starts a restore and cancels any other restore in progress. `is_exact` only makes the
+    servers reject the restore while one of them runs `PREVIOUS`, which would merge rules instead of replacing them.
     """
 
     restore_id: str
     offset: int
     data: bytes
+    is_exact: bool = False
 
 
 class RestoreEnd(msgspec.Struct, frozen=True, tag=True):  # positional: the recorders of releases build it so
     """A command to finish a snapshot restore after all chunks, `size` bytes in total, are in the Raft log.
 
     The snapshot replaces the state. The restored objects get this command's Raft index as their modify index. With
-    `reverts_access`, withdrawn access returns too, and later denies end. The leader sets `operator` to the accessor ID
-    of the caller's token, which always stays.
+    `reverts_access`, credentials are rewound too (`mesh.state.backups.outlasting`). The leader sets `operator` to the
+    accessor ID of the caller's token, which always stays.
     """
 
     restore_id: str
@@ -501,7 +507,7 @@ Command = Change | Transaction | RestoreEnd | AuditReport
 
 
 class RestoreReport(msgspec.Struct, frozen=True, kw_only=True):
-    """The access that a restore has brought back, the snapshot's that stays withdrawn, and the later that stays."""
+    """The access that a restore has brought back, the credentials that stay deleted, and the later ones that stay."""
 
     returned: tuple[str, ...]
     withheld: tuple[str, ...]

@@ -50,7 +50,11 @@ LEVEL: Final = max(Level).value
 
 # The changes to the schema since `PREVIOUS`, each with its level. "Struct" is a new command or snapshot section,
 # "Struct.field" a new field, and "Struct.field=value" a new value of a Literal. The next release empties the table.
-ADDITIONS: Final[Mapping[str, Level]] = {}
+ADDITIONS: Final[Mapping[str, Level]] = {
+    "DeletionRows": Level.EXACT_RESTORES,
+    "IntentionDelete.removes_user": Level.EXACT_RESTORES,
+    "RestoreChunk.is_exact": Level.EXACT_RESTORES,
+}
 
 
 def level_of(command: Command) -> int:

@@ -11,7 +11,6 @@ from mesh.model.command import (
     CommandResult,
     Rejected,
     RestoreEnd,
-    RestoreReport,
     Transaction,
 )
 from mesh.model.formats import Level
@@ -19,14 +18,11 @@ from mesh.model.slices import Sliced, release, run_to_end
 from mesh.raft.ready import SlowApply
 from mesh.state import snapshot, transactions
 from mesh.state.audit import Audit
-from mesh.state.backups.agent_nodes import keep_agent_nodes
-from mesh.state.backups.kept_credentials import keep_credentials
-from mesh.state.backups.returning_access import limited, returning_access
-from mesh.state.backups.withdrawn_access import keep_later_access, keep_withdrawals
 from mesh.state.bulk import BULK_COMMANDS, BulkApply, Install
-from mesh.state.migrations.steps import migrate
 from mesh.state.store import Store
 from mesh.state.watch import AUDIT, EVERYTHING, WatchKey
+lazy from mesh.state.backups.outlasting import carry_over
+lazy from mesh.state.migrations.old_restores.replay import replay_restore
 
 _TOO_NEW = (
     "cannot restore a snapshot of format level {theirs} because the servers are at level {ours}: upgrade all "
@@ -142,33 +138,9 @@ class Fsm:
             store = snapshot.restore_store(chunks, written_at=index)
             if store.formats > self.store.formats:
                 raise Refused(_TOO_NEW.format(theirs=store.formats, ours=self.store.formats))
-            saved_at, store.formats = store.formats, self.store.formats
-            saved_acls = set(store.acl.rows)
-            store.agent_tls = self.store.agent_tls  # a backup must not change which agents are trusted
-            store.agent_keys = self.store.agent_keys
-            store.keep_replicas(self.store.replicas, index)
-            if store.formats >= Level.RESTORE_KEEPS_NODES:
-                keep_agent_nodes(store, self.store, index)
-            if store.formats >= Level.RESTORE_KEEPS_CREDENTIALS:
-                keep_credentials(store, self.store, index)
-            if store.formats >= Level.RESTORE_IDS:
-                store.restore_id = command.restore_id
-                store.acl.keep_copies(self.store.acl, index)
-                if store.cluster_id == self.store.cluster_id:
-                    store.remotes.keep_removals(self.store.remotes, index)
-            if store.formats >= Level.ONE_SET_OF_DEFAULTS:
-                migrate(store, saved_at, store.formats, index, set())
-            keeps_withdrawals = store.formats >= Level.RESTORE_KEEPS_WITHDRAWALS
-            withheld = limited(keep_withdrawals(store, self.store, index)) if keeps_withdrawals else ()
-            store.acl = self.store.acl.after_restore(store.acl)
-            kept: tuple[str, ...] = ()
-            if store.formats >= Level.ONE_SET_OF_DEFAULTS:
-                kept, left_out = keep_later_access(store, self.store, command, saved_acls, index)
-                withheld += left_out
-            result = Applied(index)
-            if command.with_report:
-                report = RestoreReport(returned=returning_access(self.store, store), withheld=withheld, kept=kept)
-                result = Applied(index, restore=report)
+            restore = carry_over if self.store.formats >= Level.EXACT_RESTORES else replay_restore
+            report = restore(store, self.store, command, index)
+            result = Applied(index, restore=report) if command.with_report else Applied(index)
         except (Refused, ProtocolError) as error:
             rejected = Rejected(index, str(error), code=error.code)
             return lambda: self._answer(index, data, rejected)
@@ -179,8 +151,6 @@ class Fsm:
             return lambda: self._answer(index, data, defect)
 
         def replace() -> CommandResult:
-            if self.store.intention_default == "deny":  # a backup from before the deny must not lift it
-                store.intention_default = "deny"
             self.store.replace(store)
             self.store.restored_index = index
             self._changed.add(EVERYTHING)

@@ -34,6 +34,7 @@ from mesh.state.snapshot_sections import (
     CheckRows,
     ConfigRows,
     CoordinateRows,
+    DeletionRows,
     End,
     Frame,
     GroupRows,
@@ -109,6 +110,7 @@ def capture(
     remote_clusters = tuple(store.remotes.clusters.values())
     imports = [row for services in store.remotes.services.values() for row in services.values()]
     peerings = [(row, store.peerings.secrets[name]) for name, row in store.peerings.rows.items()]
+    deletions = DeletionRows(rows=tuple(store.deletions.rows.items()), gaps=store.deletions.gaps)
     restoration = store.restoration
     pieces, restore_id, piece_index = tuple(restoration.chunks), restoration.restore_id, restoration.last_index
 
@@ -151,6 +153,8 @@ def capture(
         yield from (LabelCallerRows(rows=rows) for rows in _batches(label_callers.items()))
         yield from (PairRows(rows=rows) for rows in _batches(pairs.items()))
         yield from (WithdrawnPairRows(rows=rows) for rows in _batches(withdrawn))
+        if deletions.rows or deletions.gaps:
+            yield deletions
         yield from (RestorationRows((piece,), restore_id, piece_index) for piece in pieces)
 
     return lambda: _encode_frames(captured(), VERSION + header.formats)
@@ -252,7 +256,7 @@ def _written_at(index: int, frame: Frame) -> Frame:
         numbers["acl_bootstrap"] = min(index, frame.acl_bootstrap)  # 0: never
         singles = {name: _with_index(index, getattr(frame, name)) for name in ("autopilot", "ca_config", "acl_mode")}
         return replace(frame, config_kinds=dict.fromkeys(frame.config_kinds, index), **singles, **numbers)
-    if isinstance(frame, End) or (isinstance(frame, AclRows) and frame.are_copies):
+    if isinstance(frame, End | DeletionRows) or (isinstance(frame, AclRows) and frame.are_copies):
         return frame
     return replace(frame, rows=tuple(_with_index(index, row) for row in frame.rows))
 
@@ -443,6 +447,8 @@ class _Builder:
                 self._store.pairs.add(frame.rows)
             case WithdrawnPairRows():
                 self._store.pairs.withdraw(frame.rows)
+            case DeletionRows():
+                self._store.deletions.rows, self._store.deletions.gaps = dict(frame.rows), frame.gaps
             case End():
                 raise AssertionError("unreachable: the snapshot decoder does not yield the final checksum frame")
 

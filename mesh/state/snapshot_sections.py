@@ -204,6 +204,13 @@ class WithdrawnPairRows(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     rows: tuple[tuple[str, str], ...]
 
 
+class DeletionRows(msgspec.Struct, frozen=True, kw_only=True, tag=True):
+    """A snapshot section with `mesh.state.tables.deletions`."""
+
+    rows: tuple[tuple[str, bool], ...]
+    gaps: int
+
+
 class End(msgspec.Struct, frozen=True, tag=True):
     frames: int
     digest: bytes
@@ -240,5 +247,6 @@ Frame = (
     | PairRows
     | LabelCallerRows
     | WithdrawnPairRows
+    | DeletionRows
     | End
 )

@@ -76,6 +76,7 @@ from mesh.state.tables.agent_keys import AgentKeyTable
 from mesh.state.tables.catalog import Catalog
 from mesh.state.tables.config import ROUTING_KINDS, ConfigTable, EntryKey
 from mesh.state.tables.coordinates import CoordinateTable
+from mesh.state.tables.deletions import DeletionTable, acl_key, grant_key, peering_key
 from mesh.state.tables.intentions import IntentionTable, by_precedence
 from mesh.state.tables.kv import KvTable
 from mesh.state.tables.pairs import PairTable
@@ -123,6 +124,7 @@ class Store:
         self.agent_keys = AgentKeyTable()
         self.remotes = RemoteTable()
         self.peerings = PeeringTable()
+        self.deletions = DeletionTable()
         self.replicas = ReplicaTable()
         self.restoration = Restoration()
         self.formats = 0  # the format level in effect; see mesh.model.formats
@@ -283,16 +285,31 @@ class Store:
             case RestoreChunk():
                 self.restoration.take(command, index)
             case AclSet() | AclDelete() | AclModeSet() | AclBootstrap() | AclCopy():
-                return self.acl.apply(command, index, changed)
+                ok = self.acl.apply(command, index, changed)
+                self._record_deletions(map(acl_key, self.acl.deleted))
+                return ok
             case RemoteClusterSet() | RemoteClusterDelete() | ImportsApply():
                 self.remotes.apply(command, index, changed)
             case PeeringSet() | PeeringDelete():
-                return self.peerings.apply(command, self.remotes, index, changed)
+                return self._change_peering(command, index, changed)
             case FormatsBegin(level):
                 self._begin_formats(level, index, changed)
             case _:
                 assert_never(command)
         return True
+
+    def _record_deletions(self, keys: Iterable[str]) -> None:
+        if self.formats >= Level.EXACT_RESTORES:
+            self.deletions.record(keys)
+
+    def _change_peering(self, command: PeeringSet | PeeringDelete, index: int, changed: set[WatchKey]) -> bool:
+        name = command.name if isinstance(command, PeeringDelete) else command.peering.name
+        former = self.peerings.rows.get(name)
+        ok = self.peerings.apply(command, self.remotes, index, changed)
+        now = self.peerings.rows.get(name)
+        if former and (now is None or now.has_ended or now.peering_id != former.peering_id):
+            self._record_deletions([peering_key(former)])
+        return ok
 
     def _require_session(self, session: str) -> None:
         if session not in self.sessions.rows:
@@ -320,6 +337,7 @@ class Store:
         self.agent_keys = other.agent_keys
         self.remotes = other.remotes
         self.peerings = other.peerings
+        self.deletions = other.deletions
         self.replicas = other.replicas
         self.entry_changes = other.entry_changes
         self.restoration = other.restoration
@@ -520,6 +538,8 @@ class Store:
         tokens = self.formats >= Level.INTENTION_JWTS
         renames = self.formats >= Level.INTENTION_RENAMES
         self.intentions.upsert(command.intention, index, changed, tokens=tokens, renames=renames, shares=shares)
+        if (key := grant_key(command.intention.source, command.intention.destination)) in self.deletions.rows:
+            self.deletions.rows[key] = False  # the user was added again
 
     def _delete_intention(self, command: IntentionDelete, index: int, changed: set[WatchKey]) -> None:
         entry = self.intentions.entries.get(fold(command.destination))
@@ -530,6 +550,8 @@ class Store:
         if stored is not None and stored.is_replicated:
             raise replicated_error(f"the intention {stored.source} => {stored.destination}")
         self.intentions.delete(command.source, command.destination, index, changed)
+        if command.removes_user:
+            self._record_deletions([grant_key(command.source, command.destination)])
 
     def _set_label_callers(self, command: LabelCallersSet, index: int, changed: set[WatchKey]) -> None:
         table, service = self.intentions, fold(command.service)

@@ -164,6 +164,7 @@ BODIES: dict[tuple[str, str], object] = {
     ("PUT", "/v1/connect/ca/retire"): {"Force": True},
     ("PUT", "/v1/internal/service-virtual-ip"): {"Service": NAME, "ManualVIPs": []},
     ("PUT", "/v1/snapshot"): b"no archive",
+    ("POST", "/v1/snapshot/dry-run"): b"no archive",
     **{(method, "/v1/operator/keyring"): {"Key": "pUqJrVyVRj5jsiYEkM/tFQ=="} for method in ("POST", "PUT", "DELETE")},
     ("PUT", "/v1/operator/autopilot/configuration"): {},
     ("PUT", "/v1/operator/backups/key/adopt"): {"Key": "mesh-recovery-" + "0" * 64},

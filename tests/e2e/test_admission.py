@@ -209,7 +209,7 @@ def test_a_restore_into_a_new_cluster_keeps_encrypting_with_the_recovery_key(net
     assert "previous key" not in created
     (key,) = filter(is_recovery_key, created.split())
     server.mesh(f"mesh snapshot save {file}")
-    restore = f"mesh snapshot restore -recovery-key={key} {file}"
+    restore = f"mesh snapshot restore {file} -recovery-key={key}"
     assert "Keep the previous key" in server.mesh("mesh snapshot key -rotate")
     assert "encrypts its backups" not in server.mesh(restore)
     server.kill()

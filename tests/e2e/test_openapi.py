@@ -335,7 +335,7 @@ def test_an_overlong_name_is_not_found(asker, operations):
 
 def test_a_body_that_is_too_large_is_rejected_unread(agent, asker, operations):
     for operation in operations:
-        if operation.method != "GET" and operation.path != "/v1/snapshot":
+        if operation.method != "GET" and not operation.path.startswith("/v1/snapshot"):
             connection = http.client.HTTPConnection(agent.address, agent.http, timeout=READY_S)
             connection.putrequest(operation.method, operation.target())
             connection.putheader("Content-Length", str(BODY_BYTES))

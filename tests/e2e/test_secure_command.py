@@ -155,11 +155,15 @@ def test_a_saved_snapshot_is_encrypted_and_its_restore_keeps_a_replaced_manageme
     mesh("acl", "token", "delete", f"-accessor-id={accessor}")
     mesh("intention", "create", "-deny", "web", "db")
 
-    report = mesh("snapshot", "restore", str(file)).stderr
-    assert f"not restored:\n  ACL token {accessor}" in report
-    assert f"still in effect:\n  intention web => db (deny)\n  ACL token {new['AccessorID']}" in report
+    preview = mesh("snapshot", "restore", str(file), "-dry-run").stderr
+    assert "web => db (deny) no longer applies" in preview
+    assert f"not restored:\n  ACL token {accessor}" in preview
+    assert f"still in effect:\n  ACL token {new['AccessorID']}" in preview
+    mesh("intention", "get", "web", "db")
+    assert mesh("snapshot", "restore", str(file)).stderr == preview
+    mesh("intention", "get", "web", "db", status=1)
     run_mesh(server, "acl", "token", "list", token=leaked, status=1)
-    assert "web => db (deny) no longer applies" in mesh("snapshot", "restore", "-revert-access", str(file)).stderr
+    assert f"brings back:\n  ACL token {accessor}" in mesh("snapshot", "restore", "-revert-access", str(file)).stderr
     for token in (leaked, new["SecretID"]):
         run_mesh(server, "acl", "token", "list", token=token)
 

@@ -25,8 +25,9 @@ from mesh.model.intentions.intention import Intention
 from mesh.model.intentions.pairs import DAY_S, Pair
 from mesh.model.security.acl import AclToken
 from mesh.model.security.users import INVITED
-from mesh.state import fsm, queries
-from mesh.state.backups import kept_labels, returning_access, withdrawn_access
+from mesh.state import queries
+from mesh.state.backups import outlasting, returning_access
+from mesh.state.store import Store
 from mesh.state.tables.pairs import PairTable
 from tests.sim.labelled_hosts import HOST_NAME, SERVICE, SITE, LabelledHost, publish, unpublish
 from tests.sim.tenant_operations import OF_OTHER, OF_VICTIM, join, set_up
@@ -137,33 +138,26 @@ def _denied(world):
 
 
 def restore(world, pick):
-    """Intentions and sites may return if they are listed, except for a removed user's and a label's.
-
-    So may tokens, and the intentions that replace a deny, but only on request.
-    """
-    users, running = world.mesh("user list"), _listed(world) & world.access()
-    was_denied = _denied(world)
-    reverts_access = pick((True, False))
+    """Rules may return if they are listed. So may tokens, logins, jobs and removed users, but only on request."""
+    running, reverts_access = _listed(world) & world.access(), pick((True, False))
     listed = "\n".join(world.restore(pick(world.backups[-5:]), reverts_access=reverts_access).returned)
-    world.short_lived &= {rule.source for rule in world.store.intentions.all()}
+    world.short_lived.clear()  # -ttl is stored in the person's intentions
     for host in world.hosts:
         host.wait_a_minute()
-    restored = world.access()
-    assert running - _denied(world) <= restored, "the restore has cut a running label's access"
-    if world.short_lived:  # only the next invitation shows whether -ttl was kept
-        world.mesh("user add ann -gateway gateway.test")
-    invited = world.access() - restored
+    lost = running - _denied(world) - world.access()
+    assert lost <= world.ever_withdrawn, "the restore has cut a running label's access"
 
     def is_named(access):
         kind, *names = access
-        if access in _listed(world) or (not reverts_access and (kind == "token" or access in was_denied)):
+        if access in world.removed and not reverts_access:
             return False
-        if kind == "site":
-            return names[0] in listed
-        if kind == "login":
-            return access in invited
-        is_removed = names[0].startswith("user:") and names[0] not in users
-        return kind in ("token", "intention") and f"{kind} {' => '.join(names)}" in listed and not is_removed
+        if kind in ("token", "login", "long login"):
+            return f"token {names[0]}" in listed
+        if kind == "job":
+            return "binding-rule" in listed or "auth-method" in listed
+        if kind == "site" or (kind == "intention" and access in _listed(world)):
+            return names[0] in listed or access not in world.ever_withdrawn
+        return kind == "intention" and f"intention {' => '.join(names)}" in listed
 
     return is_named
 
@@ -202,7 +196,13 @@ def unnamed_access(seed, seen, folder):
             is_named = operation(world, rng.choice)
             seen[operation] += 1
         after = world.access()
+        world.removed -= after
+        if any(access[0] == "job" for access in after):  # its earlier rules may return
+            world.removed = {access for access in world.removed if access[0] != "job"}
+        if operation in (remove_person, remove_job, expire_logins, change_token):
+            world.removed |= before - after
         if operation is not restore:
+            world.ever_withdrawn |= before - after
             deleted |= {access[1:] for access in before - after if access[0] == "intention"}
         found = {access for access in after - before if not (is_named and is_named(access))}
         if deleted:
@@ -254,12 +254,16 @@ def _with_new_end(self, call, learn=LearningKeeper.learn):
     return learn(self, replace(call, keeps_end=False))
 
 
-def _with_saved_pairs(backup, current, index, keep=fsm.keep_withdrawals):
+def _with_saved_pairs(backup, current, index, keep=outlasting.keep_learning):
     current.pairs = PairTable()
     return keep(backup, current, index)
 
 
-def _with_saved_names(backup, current, index, keep=fsm.keep_credentials):
+def _recording_all_but(word, record=Store._record_deletions):
+    return lambda store, keys: record(store, (key for key in keys if not re.search(word, key)))
+
+
+def _with_saved_names(backup, current, index, keep=outlasting.keep_credentials):
     saved = backup.acl.select("owner")
     keep(backup, current, index)
     for row in saved:
@@ -276,18 +280,16 @@ FAULTS = {
     "a repeated command drops branches and claims": ("job", jobs, "_flags_of", lambda *_: {}),
     "a repeated command drops -ttl": ("long login", lifetimes, "_own", _nothing),
     "a repeated command extends learning": ("long learning", LearningKeeper, "learn", _with_new_end),
-    "a restore restarts learning": ("learning", withdrawn_access, "_keep_learning", _nothing),
-    "a restore revives a login": ("login", withdrawn_access, "_keep_logins", _nothing),
-    "a restore revives a job": ("job", withdrawn_access, "_keep_jobs", _nothing),
-    "a restore revives a user's rules": ("intention", withdrawn_access, "_delete_removed_users_intentions", _nothing),
-    "a restore lengthens logins": ("long login", withdrawn_access, "_keep_lifetimes", _nothing),
-    "a restore revives a revoked name": ("name", fsm, "keep_credentials", _with_saved_names),
-    "a restore revives a label's site": ("site", kept_labels, "_delete_site", _nothing),
+    "a restore restarts learning": ("learning", outlasting, "keep_learning", _nothing),
+    "a restore revives a login": ("login", Store, "_record_deletions", _recording_all_but("^token")),
+    "a restore revives a job": ("job", Store, "_record_deletions", _recording_all_but("^user:[^ ]+$")),
+    "a restore revives a user's rules": ("intention", Store, "_record_deletions", _recording_all_but("=>")),
+    "a restore revives a revoked name": ("name", outlasting, "keep_credentials", _with_saved_names),
     "a restart revives a label's site": ("site", queries, "site_states", lambda *_: {}),
-    "a restore revives a token": ("token", withdrawn_access, "delete_ended_tokens", _nothing),
+    "a restore revives a token": ("token", Store, "_record_deletions", _nothing),
     "a restore lists no token": ("token", returning_access, "_acl_objects", _nothing),
     "a restore lists no intention": ("intention", returning_access, "_intentions", _nothing),
-    "a restore forgets deleted intentions": ("suggestion", fsm, "keep_withdrawals", _with_saved_pairs),
+    "a restore forgets deleted intentions": ("suggestion", outlasting, "keep_learning", _with_saved_pairs),
     "a deleted intention is suggested": ("suggestion", PairTable, "withdraw", _nothing),
 }
 

@@ -80,6 +80,8 @@ class OperatedWorld(World):
         self._router = Router([*_routes(backend, runtime), *invitations.routes()])
         self._label_routers = {node: Router(LabelCallersApi(backend.on_behalf, node, float).routes()) for node in NODES}
         self.backups = []
+        self.removed = set()  # the access of deleted tokens and removed users
+        self.ever_withdrawn = set()  # by anything but a restore
         self.short_lived = set()  # the people who were given -ttl
 
     @classmethod

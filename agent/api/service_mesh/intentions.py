@@ -27,7 +27,7 @@ from agent.diagnosis.writes.cut_calls import CutCalls
 from agent.diagnosis.writes.dry_run import Proposal
 from agent.system.runtime import Runtime
 from mesh.acl.authorizer import AclAuthorizer
-from mesh.errors import Code, InvalidRequest, PermissionDenied, Refused
+from mesh.errors import Code, InvalidRequest, PermissionDenied, Refused, TooNew
 from mesh.kubernetes.intention_gaps import misnamed_caller
 from mesh.model.command import IntentionDelete, IntentionUpsert
 from mesh.model.config.config_entry import SERVICE_INTENTIONS, ConfigEntry
@@ -149,13 +149,14 @@ class IntentionsApi(StateFamily):
         "DELETE /v1/connect/intentions/exact",
         "Delete the intention for a source and destination",
         by_servers("intention", "write"),
-        query=_PAIR,
+        query=(*_PAIR, "remove-user"),
+        parameters={"remove-user": (FLAG, "The source is a user that is being removed; a restore does not undo this")},
         answer=bool,
         headers=(WARNING,),
     )
     async def _delete_exact(self, request: ApiRequest) -> ApiResponse:
         source, destination = _pair(request)
-        return await self._delete(request, source, destination)
+        return await self._delete(request, source, destination, removes_user=request.params.flag("remove-user"))
 
     @route(
         "GET /v1/connect/intentions/check",
@@ -325,11 +326,18 @@ class IntentionsApi(StateFamily):
         request.authorizer.require("intention", "write", old.destination)
         return await self._delete(request, old.source, old.destination)
 
-    async def _delete(self, request: ApiRequest, source: str, destination: str) -> ApiResponse:
+    async def _delete(
+        self, request: ApiRequest, source: str, destination: str, *, removes_user: bool = False
+    ) -> ApiResponse:
         notices = await self._cuts(request, Intention(source, destination, action=None))
         old = (await self._agents_own.read(GetIntention(source, destination), ReadOptions())).value
         notices += overruled([old] if old else [], ())
-        is_deleted = require_applied(await self._backend(request).apply(IntentionDelete(source, destination)))
+        command = IntentionDelete(source, destination, removes_user and is_user_name(source))
+        try:
+            result = await self._backend(request).apply(command)
+        except TooNew:  # a server of PREVIOUS records no deletions
+            result = await self._backend(request).apply(replace(command, removes_user=False))
+        is_deleted = require_applied(result)
         return json_response(is_deleted, headers=warning_headers(f"{SERVICE_INTENTIONS} {destination}", notices))
 
     async def _cuts(self, request: ApiRequest, intention: Intention) -> list[str]:

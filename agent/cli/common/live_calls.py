@@ -32,8 +32,14 @@ yes_flag = click.option("-yes", is_flag=True, help="Do not ask for confirmation 
 def confirm_cut(action: str, calls: Sequence[str], question: str) -> None:
     """Print the calls that an action cuts, if any. At a terminal, raise Abort unless the user confirms."""
     print_cut(action, calls)
+    if calls:
+        confirm(question)
+
+
+def confirm(question: str) -> None:
+    """At a terminal, raise Abort unless the user confirms. `-yes` and `-dry-run` skip the question."""
     flags = click.get_current_context().params
-    if calls and sys.stdin.isatty() and not (flags.get("yes") or flags.get("dry_run")):
+    if sys.stdin.isatty() and not (flags.get("yes") or flags.get("dry_run")):
         click.confirm(question, abort=True, err=True)
 
 

@@ -46,14 +46,18 @@ def key_notice(key: str) -> str:
     )
 
 
-def access_report(returned: Sequence[str], withheld: Sequence[str] = (), kept: Sequence[str] = ()) -> str:
-    """Describe the access that a restore brings back, the access that it leaves out, and the changes that stay."""
-    lines = ["Review the access that the restore brings back:" if returned else "The restore brings back no access."]
-    lines += (f"  {line}" for line in returned)
-    if withheld:
-        lines += ("Ended or removed since the snapshot, and not restored:", *(f"  {line}" for line in withheld))
-    if kept:
-        lines += ("Added or changed since the snapshot, and still in effect:", *(f"  {line}" for line in kept))
+def access_report(
+    returned: Sequence[str], ended: Sequence[str] = (), withheld: Sequence[str] = (), kept: Sequence[str] = ()
+) -> str:
+    """Describe the access that a restore brings back, the access that it ends, and the changes that outlast it."""
+    lines = [] if returned else ["The restore brings back no access."]
+    for heading, listed in (
+        ("Review the access that the restore brings back:", returned),
+        ("The restore ends or restricts this access:", ended),
+        ("Ended or removed since the snapshot, and not restored:", withheld),
+        ("Added or changed since the snapshot, and still in effect:", kept),
+    ):
+        lines += (heading, *(f"  {line}" for line in listed)) if listed else ()
     return "\n".join(map(printable, lines))
 
 

@@ -12,7 +12,8 @@ import click
 
 from agent.cli.common.client import Api, CallFailed, connect
 from agent.cli.common.flags import FreeCommand, GoCommand, GoGroup, api_flags, format_flag, json_only_flag
-from agent.cli.common.output import print_json, print_table
+from agent.cli.common.live_calls import confirm, yes_flag
+from agent.cli.common.output import print_json, print_table, printable
 from agent.cli.common.platform import require_linux
 from agent.cli.common.propagation import waits_for_proxies
 from agent.cli.operations.backup_files import KEY_PATH, access_report, keyring_flag, open_archive, recovery_key_flag
@@ -182,21 +183,32 @@ def _adopt_key(api: Api, key: str) -> None:
         click.echo("This cluster encrypts its backups with that recovery key.", err=True)
 
 
-@snapshot.command()
+def _print_preview(preview: dict[str, list[str]], *, revert_access: bool) -> None:
+    click.echo(access_report(preview["Returned"], preview["Ended"], preview["Withheld"], preview["Kept"]), err=True)
+    if (preview["Kept"] or preview["Withheld"]) and not revert_access:
+        click.echo("To rewind tokens, users and peerings too, add -revert-access.", err=True)
+    for warning in preview["Warnings"]:
+        click.echo(printable(f"Warning: {warning}"), err=True)
+
+
+@snapshot.command(cls=FreeCommand)
 @click.argument("file", type=click.Path(path_type=Path))
 @recovery_key_flag
 @click.option(
-    "-revert-access", is_flag=True, help="Also bring back withdrawn access, and remove later tokens and denies."
+    "-revert-access", is_flag=True, help="Also rewind credentials: deleted ones return, and later tokens end."
 )
+@click.option("-dry-run", is_flag=True, help="Only list the access and the recent calls that change.")
+@yes_flag
 @api_flags
 @waits_for_proxies
-def restore(*, file: Path, recovery_key: str = "", revert_access: bool = False, **_: object) -> None:
-    """Replace the cluster's entire state with the snapshot in FILE. The snapshot is verified first.
+def restore(
+    *, file: Path, recovery_key: str = "", revert_access: bool = False, dry_run: bool = False, **_: object
+) -> None:
+    """Replace the cluster's rules and keys with those of the snapshot in FILE.
 
-    In the snapshot's own cluster, deleted tokens, allows and peerings stay deleted, withdrawn permissions stay
-    withdrawn, and later tokens and denies stay in effect. Stopped learning stays stopped, and removed users stay
-    removed. The command lists all that, and the access that returns.
-    Your own token always stays valid. Without ACLs, run the command on a server.
+    The command first lists the access and the recent calls that this allows or denies, and asks at a terminal.
+    Deleted tokens, users and peerings stay deleted, and later tokens stay valid, as does your own. Running hosts keep
+    their services and addresses. Without ACLs, run the command on a server.
 
     A cluster without a recovery key adopts the one that decrypts FILE.
     """
@@ -208,18 +220,16 @@ def restore(*, file: Path, recovery_key: str = "", revert_access: bool = False, 
             data = archive.read()
     except Refused as error:
         api.fail(str(error))
+    params = {"revert-access": ""} if revert_access else None
+    _print_preview(api.call("POST", "/v1/snapshot/dry-run", params, body=data).json(), revert_access=revert_access)
+    if dry_run:
+        return
+    confirm("Restore the snapshot?")
     if recovery_key and _is_encrypted(file):  # a plain file does not prove that the key is typed correctly
         _adopt_key(api, recovery_key)
     before = api.aside(ACL_MODE)
-    params = {"report": ""} | ({"revert-access": ""} if revert_access else {})
-    report = api.call("PUT", "/v1/snapshot", params, body=data).json()
-    kept = report["Kept"]
+    api.call("PUT", "/v1/snapshot", params, body=data)
     click.echo("Restored snapshot")
-    click.echo(access_report(report["Returned"], report["Withheld"], kept), err=True)
-    if (kept or report["Withheld"]) and not revert_access:
-        click.echo(
-            "To undo those changes of ACLs, intentions and peerings too, repeat this with -revert-access.", err=True
-        )
     after = api.aside(ACL_MODE)
     if before and isinstance(after, dict) and after != before:
         click.echo(f"This cluster now has the snapshot's ACL mode and tokens. {acl_summary(after)}", err=True)

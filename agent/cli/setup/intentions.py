@@ -89,8 +89,9 @@ def _create(api: Api, source: str, destination: str, mark: str, *outdated: str) 
     print_warnings(api.attempt("PUT", _EXACT, {"source": source, "destination": destination}, body=rule), outdated)
 
 
-def delete(api: Api, source: str, destination: str) -> None:
-    print_warnings(api.attempt("DELETE", _EXACT, {"source": source, "destination": destination}))
+def delete(api: Api, source: str, destination: str, *, removes_user: bool = False) -> None:
+    params = {"source": source, "destination": destination} | ({"remove-user": ""} if removes_user else {})
+    print_warnings(api.attempt("DELETE", _EXACT, params))
 
 
 def delete_created(

@@ -307,7 +307,7 @@ def remove(*, name: str, dry_run: bool, **_: object) -> None:
             changes.make(f"End the login {token['AccessorID']}", partial(_delete_token, api, token))
         for rule in found.intentions:
             if is_ours or rule.get("Action") == "allow":  # HTTP permissions may deny what a group allows
-                delete_rule = partial(intentions.delete, api, full_name, rule["DestinationName"])
+                delete_rule = partial(intentions.delete, api, full_name, rule["DestinationName"], removes_user=True)
                 changes.make(f"Delete the intention {full_name} => {rule['DestinationName']}", delete_rule)
     if not is_ours:
         click.echo(

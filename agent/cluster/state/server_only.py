@@ -39,12 +39,10 @@ def deny_if_server_only(call: Call[object], datacenter: str) -> None:
 
 def _action_of(call: Call[object]) -> str:
     match call:
-        case ApplyCall(command=RestoreChunk() | RestoreEnd()):
-            return "restoring a snapshot"
+        case ApplyCall(command=RestoreChunk() | RestoreEnd()) | ArchiveCall():  # a restore's preview saves one
+            return "saving or restoring a snapshot"
         case ApplyCall(command=AclModeSet()):
             return "changing the ACL mode"
-        case ArchiveCall():
-            return "saving a snapshot"
         case ConfigureCaCall() | SigningRequestCall() | ImportIntermediateCall() | RetireRootsCall():
             return "changing the CA"
         case AgentTlsCall(action=RotateAuthority() | RenewServicesRoot()):

@@ -63,6 +63,8 @@ class Affected(msgspec.Struct, frozen=True, kw_only=True):
 
 async def affected_by(backend: Backend, proposal: Proposal) -> Affected:
     """Find the services that a proposal can affect. `backend` must hide nothing."""
+    if proposal.restored is not None:
+        return Affected()
     entries = (*proposal.written, *proposal.deleted)
     resources = [entry for entry in entries if _is_policy(entry) or _is_route(entry)]
     names = {fold(entry.name) for entry in entries if entry.kind in _KINDS_FOR_ONE_SERVICE}

@@ -30,6 +30,8 @@ _GATHER_S_MAX: Final = 1.5  # an unreachable agent must not hold up an urgent de
 _CHECK_S_MAX: Final = 5.0
 _AGENTS_MAX: Final = 100  # in a larger cluster, a write does not query every agent
 _DEPENDS: Final = "; that depends on unrecorded details, such as their headers, HTTP version or instance"
+_CUTS: Final = ("cut", "denies", ""), ("may-cut", "may deny", _DEPENDS)
+_OPENINGS: Final = ("opened", "allows", ""), ("may-open", "may allow", _DEPENDS)
 _INCOMPLETE: Final = "not all recent calls were tested against the change; `mesh traffic` shows denied calls"
 _NOT_COMPARED: Final = "the stored settings could not be read, so the change may end a restriction of the whole mesh"
 
@@ -123,7 +125,8 @@ class CutCalls:
         edges = await dry_run(
             backend, listeners, current, proposal, pairs=pairs, default_allow=allows, names_policies=False
         )
-        for change, verb, condition in (("cut", "denies", ""), ("may-cut", "may deny", _DEPENDS)):
+        # Other writes name the calls that they allow.
+        for change, verb, condition in _CUTS if proposal.restored is None else (*_CUTS, *_OPENINGS):
             if calls := {
                 f"{edge.source or '(plaintext)'} => {edge.destination}" for edge in edges if edge.change == change
             }:

@@ -64,6 +64,7 @@ class Proposal(NamedTuple):
     enforce: bool = False
     keeps_labels: bool = True  # unlike `mesh apply`, /v1/config also replaces the intentions of containers' labels
     single: Intention | None = None  # written alone; without an action and permissions, it is deleted
+    restored: Sequence[Intention] | None = None  # of a restore, which replaces all intentions
 
     @property
     def destinations(self) -> list[str]:
@@ -90,6 +91,8 @@ class Proposal(NamedTuple):
     @property
     def may_deny(self) -> bool:
         """False if a dry run cannot find a call that the proposal denies."""
+        if self.restored is not None:
+            return True
         if self.single:
             return self.single.action != "allow"
         return any(_kind(entry) in _DECIDING_KINDS for entry in (*self.written, *self.deleted))
@@ -210,6 +213,8 @@ async def state_after(
     With `destinations`, the implied intentions of other services may be missing.
     """
     proposal, wanted = await entries_after(backend, proposal, stored)
+    if proposal.restored is not None:
+        return proposal, wanted, await with_implied_for(backend, proposal.restored, destinations)
     primarys, current = await _primarys_and_written(backend, proposal, current)
     if not proposal.keeps_labels:
         current = [replace(rule, label_hosts=()) for rule in current]

@@ -1,1 +1,1 @@
-"""The encryption of backups, and their restore (start at `restoration`), with what a restore keeps."""
+"""The encryption of backups, and their restore (`restoration`), with the list of what outlasts it (`outlasting`)."""

@@ -1,6 +1,7 @@
-"""The list of the access that a restore brings back.
+"""The lists of the access that a restore brings back, and of the access that it ends.
 
-It has every difference that may allow more. Whether an earlier version of a policy really does is left to the reader.
+The first has every difference that may allow more. Whether an earlier version of a policy really does is left to
+the reader. Old logs have that list in their results, so its lines must not change.
 """
 
 from collections.abc import Iterable, Iterator
@@ -27,6 +28,7 @@ from mesh.model.security.acl import (
 )
 from mesh.state.migrations.resources import plain_entry
 from mesh.state.store import Store
+from mesh.state.tables.intentions import pair_key
 
 LINES_MAX: Final = 500  # of each kind of object, so that the list fits in one message
 LINE_CHARS_MAX: Final = 200
@@ -41,6 +43,27 @@ def returning_access(current: Store, restored: Store) -> tuple[str, ...]:
         _intentions(current, restored),
         _entries(current, restored),
         (f"peering {name}" for name, _ in sorted(_peerings(restored) - _peerings(current))),
+    )
+    return tuple(line for group in groups for line in limited(group))
+
+
+def ending_access(current: Store, restored: Store) -> tuple[str, ...]:
+    """Return a line for each intention that may deny more in the restored state, and for each removed credential."""
+    before, after = current.intentions.rows, restored.intentions.rows
+    changed = [
+        rule for key, rule in sorted((before | after).items()) if _effect(before.get(key)) != _effect(after.get(key))
+    ]
+    removed = (acl_name(current.acl.rows[key]) for key in sorted(current.acl.rows.keys() - restored.acl.rows.keys()))
+    groups = (
+        ["the default policy becomes deny"] if restored.intention_default != current.intention_default else [],
+        (intention_name(rule) for rule in changed if pair_key(rule) in after and rule.action != "allow"),
+        (
+            f"{intention_name(rule)} is removed"
+            for rule in changed
+            if pair_key(rule) not in after and rule.action != "deny"
+        ),
+        (f"{name} is removed" for name in removed if name),
+        (f"peering {name} is removed" for name, _ in sorted(_peerings(current) - _peerings(restored))),
     )
     return tuple(line for group in groups for line in limited(group))
 

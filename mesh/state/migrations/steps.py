@@ -44,6 +44,11 @@ def _address_tags(store: Tables, index: int, changed: set[WatchKey]) -> None:
     store.catalog.settle_tags(sorted(store.catalog.virtual_ips.rows), index, changed)
 
 
+def _note_unrecorded_deletions(store: Tables, _index: int, _changed: set[WatchKey]) -> None:
+    if store.cluster_id:  # a new cluster has deleted nothing
+        store.deletions.gaps += 1
+
+
 # Each step with the level that needs it.
 _STEPS: Final[tuple[tuple[int, Callable[[Tables, int, set[WatchKey]], None]], ...]] = (
     (Level.LABEL_CALLERS, _attribute_intentions),
@@ -54,6 +59,7 @@ _STEPS: Final[tuple[tuple[int, Callable[[Tables, int, set[WatchKey]], None]], ..
     (Level.ONE_SET_OF_DEFAULTS, _address_tags),
     (Level.NO_OLD_FORMS, migrate_causes),
     (Level.NO_OLD_FORMS, _remove_second_specs),
+    (Level.EXACT_RESTORES, _note_unrecorded_deletions),
 )
 
 

@@ -5,6 +5,7 @@ from typing import Protocol
 from mesh.state.replication.replicas import ReplicaTable
 from mesh.state.tables.catalog import Catalog
 from mesh.state.tables.config import ConfigTable
+from mesh.state.tables.deletions import DeletionTable
 from mesh.state.tables.intentions import IntentionTable
 
 
@@ -13,6 +14,7 @@ class Tables(Protocol):
 
     catalog: Catalog
     config: ConfigTable
+    deletions: DeletionTable
     intentions: IntentionTable
     replicas: ReplicaTable
 

@@ -52,6 +52,7 @@ class AclTable:
         self.source = AclSource()
         self.recent = RecentChanges()
         self.user_logins: dict[str, float] = {}  # the expiry time of each user's token, by accessor
+        self.deleted: list[AclRow] = []  # by the last command
         self._by_name: dict[AclKey, AclKey] = {}  # policies and roles, by case-folded name
         self._by_secret: dict[bytes, str] = {}  # digest -> accessor
         self._of_kind: dict[AclKind, dict[str, AclRow]] = {kind: {} for kind in get_args(AclKind)}
@@ -65,6 +66,7 @@ class AclTable:
         Return False if a check-and-set fails or there is nothing to delete.
         """
         is_token = is_new = False
+        self.deleted = []
         match command:
             case AclSet(row, cas_index=cas_index):
                 old = self.rows.get(key_of(row))
@@ -211,6 +213,7 @@ class AclTable:
         name.
         """
         touches = False
+        self.deleted = [self.rows[key] for key in command.gone if key in self.rows]
         taken = (self._by_secret.get(row.digest, "") for row in command.rows if isinstance(row, AclToken))
         for key in (*command.gone, *(("token", accessor) for accessor in taken), *map(key_of, command.rows)):
             touches = self._remove(key, index) or touches
@@ -234,6 +237,7 @@ class AclTable:
                 and key not in self.copies
             }
         for key in sorted(gone):
+            self.deleted.append(self.rows[key])
             self._remove(key, index)
         return bool(gone)
 

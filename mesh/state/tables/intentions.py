@@ -350,16 +350,6 @@ class IntentionTable:
             if wanted:
                 self.entries[name] = replace(self.entries[name], order=order, is_replicated=replica is not None)
 
-    def copy_destination(self, other: IntentionTable, name: str, index: int, changed: set[WatchKey]) -> None:
-        """Replace the intentions and the entry of a case-folded destination with those of another table."""
-        for source in [source for source in self._sources_of.get(name, ()) if (name, source) not in other.rows]:
-            self._remove(name, source, index, changed)
-        if entry := other.entries.get(name):
-            for rule in other.of_destination(name):
-                self._put(rule, entry.meta, index, changed)
-            self.entries[name] = entry
-        self._touch_entry(name, index, changed)
-
     def adopt_replicated(self, index: int, changed: set[WatchKey]) -> None:
         """Turn the primary's intentions into local ones."""
         for name in [name for name, entry in self.entries.items() if entry.is_replicated]:

@@ -21,6 +21,7 @@ from mesh.state.watch import VIRTUAL_IPS, WatchKey
 
 # The number of removed services whose addresses stay reserved. Beyond it, the oldest reservation is dropped.
 DEPARTED_MAX = 4096
+UNKNOWN_MAX = 4096  # the addresses that a lost cluster may have assigned after its backup
 MANUAL_MAX = 8  # manual addresses per service; Consul's limit
 
 
@@ -70,6 +71,38 @@ class VirtualIps:
             self.rows[fold(row.service)] = row
             self._taken.update((row.address, *row.tag_addresses))
         self.departed.update(dict.fromkeys(departed))
+
+    def continue_from(self, current: VirtualIps, index: int) -> list[str]:
+        """Give this table of a backup the current addresses, which callers have cached. Return the changed keys.
+
+        A service that only the backup has keeps its addresses if they are free.
+        """
+        saved, present = self.rows, self.rows.keys() - self.departed.keys()
+        is_same_range = self.network == current.network
+        self.network, self.last, self.index = current.network, current.last, index
+        self.rows, self._taken = dict(current.rows), set(current._taken)
+        manual = {address for row in current.rows.values() for address in row.manual}
+        for key, row in saved.items():
+            free = tuple(address for address in row.manual if address not in manual)
+            if now := current.rows.get(key):
+                self.rows[key] = replace(now, manual=now.manual or free)
+            elif is_same_range and self._taken.isdisjoint((row.address, *row.tag_addresses)):
+                self.restore([replace(row, manual=free)], ())
+        oldest_first = (*(key for key in self.rows if key not in current.rows), *current.departed, *current.rows)
+        self.departed = dict.fromkeys(key for key in oldest_first if key not in present)
+        for key in self.departed:
+            self.rows[key] = replace(self.rows[key], manual=())
+        while len(self.departed) > DEPARTED_MAX:
+            self._forget_one()
+        for key in sorted(present - self.rows.keys()):
+            self.arrive(saved[key].service, index, set())
+        return sorted(key for key in present if self.rows.get(key) != saved[key])
+
+    def skip_unknown(self) -> None:
+        """Pass over the addresses that the lost cluster of this backup may have assigned since."""
+        if self.network:
+            network = IPv4Network(self.network)
+            self.last = max(self.last, int(network.network_address)) + min(UNKNOWN_MAX, network.num_addresses // 8)
 
     def get(self, service: str) -> VirtualIp | None:
         """Return a service's virtual IP, or None if it has none or was removed."""

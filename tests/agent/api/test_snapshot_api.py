@@ -10,8 +10,11 @@ import trio
 from agent.api.operations.snapshot import SnapshotApi
 from agent.common.http.server import HttpServer, TcpListen
 from agent.common.http.settings import HttpSettings
+from agent.diagnosis.writes.cut_calls import CutCalls
 from agent.system.runtime import Runtime
-from mesh.model.command import KvDelete, KvSet
+from mesh.model.command import IntentionDelete, IntentionUpsert, KvDelete, KvSet, PairsRecord
+from mesh.model.intentions.intention import Intention
+from mesh.model.intentions.pairs import DAY_S, Pair
 from mesh.model.query import GetKv, ListNodes, ReadOptions
 from tests.support.agents.clusters import Running, three_servers, until, world
 from tests.support.host.deadlines import DEADLINE_S
@@ -23,8 +26,9 @@ PATH = "/v1/snapshot"
 @asynccontextmanager
 async def api_of(agent: Running) -> AsyncIterator[httpx.AsyncClient]:
     runtime = Runtime()
+    cut_calls = CutCalls(agent.backend, True, dict, runtime.unix_time_s)
     routes = SnapshotApi(
-        agent.backend, "dc1", runtime, part=lambda _, call: agent.backend.ask(call), folder=None
+        agent.backend, "dc1", runtime, part=lambda _, call: agent.backend.ask(call), folder=None, cut_calls=cut_calls
     ).routes()
     server = HttpServer(routes, (TcpListen("ports.http", "127.0.0.1", 0),), HttpSettings(), runtime)
     await server.listen()
@@ -116,3 +120,23 @@ async def test_a_new_cluster_takes_over_the_identity_of_the_one_that_was_saved()
         with trio.fail_after(DEADLINE_S):  # the leader's duties begin anew: it adds itself
             while "new" not in await names():
                 await trio.sleep(0.01)
+
+
+async def test_a_dry_run_lists_the_recent_calls_that_a_restore_would_deny_and_changes_nothing() -> None:
+    async with world(expect=1) as cluster:
+        agent = await cluster.start_server("s1")
+        await until(lambda: agent.cluster.store.cluster_id)
+        await agent.write(IntentionUpsert(Intention("web", "db", "deny")), IntentionUpsert(Intention("cron", "db")))
+        async with api_of(agent) as http:
+            data = (await http.get(PATH)).content
+            call = Pair(source="web", destination="db", outcome="allowed"), int(Runtime().unix_time_s() // DAY_S)
+            await agent.write(IntentionUpsert(Intention("web", "db")), IntentionDelete("cron", "db"))
+            await agent.write(PairsRecord(node="s1", calls=(call,)))
+            assert (await http.post(f"{PATH}/dry-run", content=data)).json() == {
+                "Returned": ["intention cron => db (allow)"],
+                "Ended": ["intention web => db (deny)"],
+                "Withheld": [],
+                "Kept": [],
+                "Warnings": ["the change denies recent calls: web => db"],
+            }
+        assert [rule.action for rule in agent.cluster.store.intentions.all()] == ["allow"]

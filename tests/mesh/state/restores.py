@@ -14,7 +14,7 @@ from mesh.model.command import (
     RestoreChunk,
     RestoreEnd,
 )
-from mesh.model.formats import LEVEL
+from mesh.model.formats import LEVEL, Level
 from mesh.model.intentions.intention import Intention
 from mesh.model.security.acl import ANONYMOUS_ACCESSOR, AclMode, AclToken, Grants
 from mesh.model.security.ca import CaConfig, CaRoot
@@ -50,6 +50,11 @@ def restore(current, backup):
 def cluster(*commands, began_at_s=1.0, **options):
     anonymous = AclToken(ANONYMOUS_ACCESSOR, "anonymous", created_at_s=began_at_s)
     return state(CA, AclModeSet(AclMode("deny", "deny")), AclSet(anonymous), *commands, **options)
+
+
+def old_cluster(*commands, level=Level.EXACT_RESTORES - 1, **options):
+    """Return a cluster whose log has the restores that merged rules."""
+    return cluster(*commands, level=level, **options)
 
 
 def token(name, *policies, **fields):

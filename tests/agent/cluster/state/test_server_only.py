@@ -59,7 +59,7 @@ async def test_no_other_server_passes_on_such_a_call():
         of_client = replace(ArchiveCall(), forwarded=True).said_by(Principal("", agent="c1"))
         remote = ElsewhereCall("dc1", CALLS.encode(ArchiveCall()), forwarded=True)
         for call, caller in ((of_client, Caller("server", "s2", "dc1")), (of_client, UNKNOWN), (remote, UNKNOWN)):
-            with pytest.raises(PermissionDenied, match="saving a snapshot"):
+            with pytest.raises(PermissionDenied, match="saving or restoring a snapshot"):
                 await server.backend.handle(CALLS.encode(call), caller)
 
 

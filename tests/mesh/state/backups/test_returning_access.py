@@ -4,7 +4,7 @@ from mesh.model.command import AclSet, CaRootsSet, ConfigEntrySet, IntentionDele
 from mesh.model.config.config_entry import CLUSTER_DEFAULTS, ConfigEntry
 from mesh.model.formats import Level
 from mesh.model.intentions.intention import Intention
-from mesh.model.security.acl import AclToken, Grants
+from mesh.model.security.acl import AclToken
 from mesh.model.security.ca import CaConfig, CaRoot
 from mesh.model.security.users import User
 from mesh.state.backups.returning_access import LINES_MAX, limited, returning_access
@@ -38,11 +38,6 @@ def test_a_lost_deny_is_listed_but_not_a_lost_or_unchanged_allow():
 
 def test_a_long_list_counts_the_rest():
     assert limited(["line"] * (LINES_MAX + 2))[-1] == "and 2 more of that kind"
-
-
-def test_a_renewed_login_stays_unless_it_has_permissions():
-    current = state(CA, login("renewed"), login("admin", grants=Grants(("all",))))
-    assert list(restore(current, state(CA, login("old"))).acl.user_logins) == ["renewed"]
 
 
 def test_another_cluster_takes_the_backups_users():

@@ -5,8 +5,8 @@ from collections.abc import Iterator
 from mesh.model.config.config_entry import ConfigEntry
 from mesh.model.intentions.intention import WILDCARD, Intention, wildcard_for
 from mesh.names import fold
-from mesh.state.backups.kept_denies import enforced_policy, take_intention
 from mesh.state.backups.returning_access import entry_name, intention_name
+from mesh.state.migrations.old_restores.kept_denies import enforced_policy, take_intention
 from mesh.state.store import Store
 from mesh.state.tables.intentions import IntentionTable, pair_key
 

@@ -4,12 +4,11 @@ Nothing records which token has replaced a deleted one, so all later tokens stay
 the restore.
 """
 
-from collections.abc import Iterator
-
 from msgspec.structs import replace
 
 from mesh.model.command import AclDelete, AclSet
 from mesh.model.security.acl import ANONYMOUS_ACCESSOR, AclKey, AclPolicy, AclRole, AclRow, AclToken, key_of
+from mesh.state.backups.later_credentials import linked_rows
 from mesh.state.backups.returning_access import acl_name, is_same_row
 from mesh.state.tables.acl import AclTable
 
@@ -64,17 +63,6 @@ def keep_operator(backup: AclTable, current: AclTable, accessor: str, index: int
 
 def _tokens(table: AclTable) -> list[AclToken]:
     return [row for row in table.select("token") if isinstance(row, AclToken)]
-
-
-def linked_rows(table: AclTable, holder: AclToken | AclRole) -> Iterator[AclRow]:
-    """Yield the roles and policies from which a token or role has its permissions."""
-    role_ids = holder.roles if isinstance(holder, AclToken) else ()
-    roles = [role for role_id in role_ids if isinstance(role := table.rows.get(("role", role_id)), AclRole)]
-    policy_ids = {*holder.grants.policies, *(policy_id for role in roles for policy_id in role.grants.policies)}
-    for policy_id in sorted(policy_ids):
-        if policy := table.rows.get(("policy", policy_id)):
-            yield policy
-    yield from roles
 
 
 def keep_row(backup: AclTable, row: AclRow, index: int) -> list[str]:

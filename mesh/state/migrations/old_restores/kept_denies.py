@@ -68,11 +68,22 @@ def take_intention(saved: IntentionTable, running: IntentionTable, key: PairKey,
     entries = filter(None, (table.entries.get(destination) for table in (saved, running)))
     # The owner, the primary datacenter and audit mode concern a whole entry, so its intentions cannot be mixed.
     if any(one.is_replicated or OWNER_KEY in one.meta or is_audit(one.meta, source) for one in entries):
-        saved.copy_destination(running, destination, index, set())
+        _copy_destination(saved, running, destination, index)
     elif (rule := running.rows.get(key)) is None:
         saved.delete(source, destination, index, set())
     else:
         saved.upsert(rule, index, set())
+
+
+def _copy_destination(saved: IntentionTable, running: IntentionTable, name: str, index: int) -> None:
+    """Give the backup the current intentions and entry of a case-folded destination."""
+    for source in [source for source in saved._sources_of.get(name, ()) if (name, source) not in running.rows]:
+        saved._remove(name, source, index, set())
+    if entry := running.entries.get(name):
+        for rule in running.of_destination(name):
+            saved._put(rule, entry.meta, index, set())
+        saved.entries[name] = entry
+    saved._touch_entry(name, index, set())
 
 
 def _keep_policies(backup: Store, current: Store, index: int) -> Iterator[str]:

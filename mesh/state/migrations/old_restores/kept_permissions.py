@@ -19,8 +19,9 @@ from mesh.model.security.acl import (
     Rule,
     key_of,
 )
-from mesh.state.backups.kept_tokens import keep_row, linked_rows
+from mesh.state.backups.later_credentials import linked_rows
 from mesh.state.backups.returning_access import acl_name, is_same_row
+from mesh.state.migrations.old_restores.kept_tokens import keep_row
 from mesh.state.tables.acl import AclTable
 
 _KINDS: Final[tuple[AclKind, ...]] = ("policy", "role", "token")

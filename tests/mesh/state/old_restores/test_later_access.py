@@ -1,4 +1,4 @@
-"""A restore in the same cluster keeps deleted tokens deleted and later denies in effect, and locks no operator out."""
+"""A restore in an old log keeps deleted tokens deleted and later denies in effect, and locks no operator out."""
 
 import pytest
 from msgspec.structs import replace
@@ -16,7 +16,9 @@ from mesh.model.config.ownership import OWNER_KEY
 from mesh.model.formats import Level
 from mesh.model.intentions.intention import MODE_KEY, Intention
 from mesh.model.security.acl import ANONYMOUS_ACCESSOR, AclAuthMethod, AclPolicy, AclRole, AclSource, AclToken, Grants
-from tests.mesh.state.restores import cluster, enforced, policy, restore, restore_report, rules, token
+from mesh.model.security.users import User
+from tests.mesh.state.restores import enforced, policy, restore, restore_report, rules, token
+from tests.mesh.state.restores import old_cluster as cluster
 
 AUDIT = {MODE_KEY: "audit"}
 
@@ -176,5 +178,7 @@ def test_a_policy_stays_if_it_denies_more(saved, running, stays):
     assert report.kept == ("AuthorizationPolicy/default/guard",) * stays
 
 
-def test_a_restored_primary_serves_an_index_for_which_a_new_secondary_can_wait():
-    assert restore(cluster(), cluster(*rules("web db allow"))).entry_changes.last == 101
+def test_a_renewed_login_stays_unless_it_has_permissions():
+    user = User(name="user:invited/ann")
+    current = cluster(token("renewed", user=user), token("admin", "all", user=user))
+    assert list(restore(current, cluster(token("old", user=user))).acl.user_logins) == ["renewed"]

@@ -7,26 +7,29 @@ and later denies last unless the operator asks to revert them.
 from msgspec.structs import replace
 
 from mesh.model.command import AclDelete, AclSet, RestoreEnd
-from mesh.model.config.config_entry import CLUSTER_DEFAULTS, ConfigEntry
-from mesh.model.config.ownership import unedited_mark
 from mesh.model.formats import Level
-from mesh.model.intentions.learning import KEY_PREFIX
 from mesh.model.security.acl import AclBindingRule, AclKey, AclToken, Grants
 from mesh.model.security.users import ADDED_MARK, INVITED, user_name
 from mesh.names import fold
-from mesh.state.backups.kept_allows import keep_withdrawn_allows
-from mesh.state.backups.kept_denies import keep_denies
-from mesh.state.backups.kept_labels import keep_labels
-from mesh.state.backups.kept_peerings import keep_ended_peerings
-from mesh.state.backups.kept_permissions import keep_withdrawn_permissions
-from mesh.state.backups.kept_tokens import delete_ended_tokens, has_same_origin, keep_later_tokens, keep_operator
+from mesh.state.backups.outlasting import keep_learning
 from mesh.state.backups.returning_access import limited
+from mesh.state.migrations.old_restores.kept_allows import keep_withdrawn_allows
+from mesh.state.migrations.old_restores.kept_denies import keep_denies
+from mesh.state.migrations.old_restores.kept_labels import keep_labels
+from mesh.state.migrations.old_restores.kept_peerings import keep_ended_peerings
+from mesh.state.migrations.old_restores.kept_permissions import keep_withdrawn_permissions
+from mesh.state.migrations.old_restores.kept_tokens import (
+    delete_ended_tokens,
+    has_same_origin,
+    keep_later_tokens,
+    keep_operator,
+)
 from mesh.state.store import Store
 
 
 def keep_withdrawals(backup: Store, current: Store, index: int) -> tuple[str, ...]:
     """Apply the current withdrawals to a backup, after `keep_credentials`. Return a line for each part left out."""
-    left_out = _keep_learning(backup, current, index)
+    left_out = keep_learning(backup, current, index)
     if backup.roots is current.roots:  # a new cluster lacks the users without having removed them
         left_out += _delete_removed_users_intentions(backup, current, index)
         left_out += _keep_jobs(backup, current, index)
@@ -62,16 +65,6 @@ def keep_later_access(
         tuple(line for kept, _ in changes for line in limited(kept)),
         tuple(line for _, left_out in changes for line in limited(left_out)),
     )
-
-
-def _keep_learning(backup: Store, current: Store, index: int) -> list[str]:
-    empty = ConfigEntry(*CLUSTER_DEFAULTS, {"Config": {}})
-    saved, running = (store.config.get(*CLUSTER_DEFAULTS) or empty for store in (backup, current))
-    meta = {key: value for key, value in saved.meta.items() if not key.startswith(KEY_PREFIX)}
-    meta |= {key: value for key, value in running.meta.items() if key.startswith(KEY_PREFIX)}
-    if meta != saved.meta:
-        backup.config.put(replace(saved, meta=meta | unedited_mark(saved)), None, index, set())
-    return [f"learning for {key.removeprefix(KEY_PREFIX)}" for key in sorted(saved.meta.keys() - meta.keys())]
 
 
 def _delete_removed_users_intentions(backup: Store, current: Store, index: int) -> list[str]:

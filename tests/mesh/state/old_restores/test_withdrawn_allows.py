@@ -1,4 +1,4 @@
-"""A restore in the same cluster revives no deleted allow, permission or peering, unless the operator asks for that."""
+"""A restore in an old log revives no deleted allow, permission or peering, unless the operator asks for that."""
 
 import pytest
 
@@ -8,7 +8,8 @@ from mesh.model.intentions.intention import Intention
 from mesh.model.remote.peering import Peering, PeeringSecrets
 from mesh.model.remote.remotes import RemoteCluster
 from mesh.model.security.acl import AclPolicy, AclRole, Grants, Rule
-from tests.mesh.state.restores import cluster, enforced, policy, restore, restore_report, rules, token
+from tests.mesh.state.restores import enforced, policy, restore, restore_report, rules, token
+from tests.mesh.state.restores import old_cluster as cluster
 
 DENY = IntentionDefaultSet("deny")
 
