@@ -25,7 +25,7 @@ def preview_restore(
     restored = restore_store(saved, written_at=_INDEX)
     report = carry_over(restored, current, command, _INDEX)
     before, after = current.config.rows, restored.config.rows
-    intentions = restored.intentions.rows | restored.overruling
+    intentions = {**restored.intentions.rows, **restored.overruling}
     if restored.intention_default != current.intention_default:  # a dry run has one default
         intentions.setdefault((WILDCARD, WILDCARD), Intention(WILDCARD, WILDCARD, "deny"))
     unchanged = {

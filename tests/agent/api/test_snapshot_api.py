@@ -26,7 +26,8 @@ PATH = "/v1/snapshot"
 @asynccontextmanager
 async def api_of(agent: Running) -> AsyncIterator[httpx.AsyncClient]:
     runtime = Runtime()
-    cut_calls = CutCalls(agent.backend, True, dict, runtime.unix_time_s)
+    # These agents report no traffic. In a large cluster, a dry run reads only the stored pairs.
+    cut_calls = CutCalls(agent.backend, True, lambda: range(1000), runtime.unix_time_s)
     routes = SnapshotApi(
         agent.backend, "dc1", runtime, part=lambda _, call: agent.backend.ask(call), folder=None, cut_calls=cut_calls
     ).routes()
