@@ -285,9 +285,7 @@ class Store:
             case RestoreChunk():
                 self.restoration.take(command, index)
             case AclSet() | AclDelete() | AclModeSet() | AclBootstrap() | AclCopy():
-                ok = self.acl.apply(command, index, changed)
-                self._record_deletions(map(acl_key, self.acl.deleted))
-                return ok
+                return self._change_acl(command, index, changed)
             case RemoteClusterSet() | RemoteClusterDelete() | ImportsApply():
                 self.remotes.apply(command, index, changed)
             case PeeringSet() | PeeringDelete():
@@ -301,6 +299,13 @@ class Store:
     def _record_deletions(self, keys: Iterable[str]) -> None:
         if self.formats >= Level.EXACT_RESTORES:
             self.deletions.record(keys)
+
+    def _change_acl(
+        self, command: AclSet | AclDelete | AclModeSet | AclBootstrap | AclCopy, index: int, changed: set[WatchKey]
+    ) -> bool:
+        ok = self.acl.apply(command, index, changed)
+        self._record_deletions(map(acl_key, self.acl.deleted))
+        return ok
 
     def _change_peering(self, command: PeeringSet | PeeringDelete, index: int, changed: set[WatchKey]) -> bool:
         name = command.name if isinstance(command, PeeringDelete) else command.peering.name
