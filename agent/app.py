@@ -343,6 +343,8 @@ class Agent:
         api = self._make_api(config, host)
         late = (*api.late, LateRoutes("/", partial(self._load_pages, config))) if config.ui.enabled else api.late
         audit = AuditLog(config.audit_files, self._cluster.authorizers, self._runtime) if config.audit_files else None
+        if audit is not None:
+            self._cluster.audit = audit.write
         self._http_settings = partial(
             http_settings, audit=None if audit is None else audit.note, default_policy=self._default_policy
         )
@@ -619,6 +621,8 @@ class Agent:
         """Leave for a caller of the API. Raises Refused if that would end the quorum, or if the server still votes."""
         if not (force or self._is_leaving or self._host.is_fenced) and (risk := await self._cluster.risk_of_leaving()):
             raise Refused(f"{risk}. To stop this server anyway, run `mesh leave -force`")
+        if not self._host.is_fenced:
+            await self._cluster.end_admission(self._cluster.backend.ask)
         await self.leave()
         if self._leave_problem:
             raise Refused(self._leave_problem)

@@ -67,6 +67,7 @@ lazy from agent.api.observability.traffic import TrafficApi
 lazy from agent.api.observability.traffic_metrics import TrafficMetricsApi
 lazy from agent.api.observability.workloads import WorkloadsApi
 lazy from agent.api.openapi import OpenApi
+lazy from agent.api.operations.admissions import AdmissionsApi
 lazy from agent.api.operations.agent_tls import AgentTlsApi
 lazy from agent.api.operations.datacenters import DatacenterApi
 lazy from agent.api.operations.diagnostics import DiagnosticsApi
@@ -210,6 +211,7 @@ class ClusterRoutes:
             ).routes(),
             *DatacenterApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
             *EntryReplicationApi(lambda token, call: backend.on_behalf(token).ask(call)).routes(),
+            *AdmissionsApi(lambda token, action: backend.on_behalf(token).ask(AgentTlsCall(action))).routes(),
             *AgentTlsApi(lambda token, action: backend.on_behalf(token).ask(AgentTlsCall(action))).routes(),
             *OperatorApi(
                 backend, datacenter, lambda token, action: backend.on_behalf(token).ask(OperatorCall(action))

@@ -84,6 +84,7 @@ SECTIONS: dict[str, dict[str, Listed]] = {
         "secure": Listed("agent.cli.security.secure", "secure", "Require agent certificates and turn on ACLs"),
         "upgrade": Listed("agent.cli.operations.upgrade", "upgrade", "List what an upgrade would change"),
         "snapshot": Listed("agent.cli.operations.snapshot", "snapshot", "Back up and restore the cluster's state"),
+        "admission": Listed("agent.cli.security.admission", "admission", "Show or change which hosts may join"),
         "join-token": Listed("agent.cli.security.agent_tls", "join_token", "Manage the tokens that admit new hosts"),
         "user": Listed("agent.cli.users.commands", "user", "Let a person or a CI job call services"),
         "tls": Listed("agent.cli.security.tls", "tls", "Manage TLS between agents"),

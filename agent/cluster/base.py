@@ -2,8 +2,10 @@
 
 import contextlib
 import ssl
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from typing import TYPE_CHECKING
+
+import trio
 
 from agent.cluster.acl.host_token import HostToken
 from agent.cluster.acl.offline import OfflineResolver
@@ -42,6 +44,7 @@ from agent.common.config.values import RpcTls
 from agent.common.parsing.pem_files import load_cas, load_chain, read_pem
 from agent.common.rpc import RpcPool
 from agent.common.rpc.caller import Caller
+from agent.common.rpc.calls import AgentTlsCall, EndAdmission
 from agent.common.rpc.port_tls import ConfiguredTls, Peer, PortTls, Shown
 from agent.common.telemetry import Metrics
 from agent.system.cluster_time import ClusterRuntime, ClusterTime
@@ -51,10 +54,11 @@ from agent.system.runtime import Runtime
 from mesh.acl.usage import Usage
 from mesh.ca.agents import load_pem, pin_of
 from mesh.diagnosis.causes import as_caused
-from mesh.errors import LimitExceeded
+from mesh.errors import LimitExceeded, MeshError
 from mesh.gossip.config import GossipConfig
 from mesh.gossip.events import GossipEvent, MemberFailed
 from mesh.gossip.members import Member
+from mesh.model.security.admissions import host_id
 from mesh.model.security.agent_tls import AgentTrust
 from mesh.state.store import Store
 from mesh.subscriptions.messages import Report
@@ -63,6 +67,7 @@ if TYPE_CHECKING:  # only servers have one
     from agent.cluster.gossip.wan import WanPool
 
 GOSSIP_LEAVE_DEADLINE_S = 4.0
+END_ADMISSION_DEADLINE_S = 2.0  # a leave must also work without a leader
 JOIN_ERROR_CHARS_MAX = 1000  # the error has a part for each address, and an agent may try hundreds
 
 
@@ -94,6 +99,7 @@ class Cluster:
     ) -> None:
         self.node_id = node_id
         self.settle: Settle = _without_proxies
+        self.audit: Callable[[str, object], None] = lambda _type, _payload: None  # writes to the audit log
         self.is_replica = config.read_replica
         self.servers = ServerList(config.datacenter, runtime.random_source("servers"))
         self._config = config
@@ -308,6 +314,13 @@ class Cluster:
         if tags.pop(name, "") != value:
             with contextlib.suppress(LimitExceeded):
                 self.gossip.set_tags(tags | ({name: value} if value else {}))
+
+    async def end_admission(self, ask: Callable[[AgentTlsCall], Awaitable[object]]) -> None:
+        """End the entry by which this host's name and address could return, before it leaves for good."""
+        action = EndAdmission(entry_id=host_id(self._config.node_name), is_leaving=True)
+        with trio.move_on_after(END_ADMISSION_DEADLINE_S), contextlib.suppress(MeshError):
+            if self.port.trust.admits_by_address:
+                await ask(AgentTlsCall(action))
 
     def subscribe(self, callback: Callable[[GossipEvent], None]) -> None:
         """Register a callback for every gossip event. It must not raise or block."""

@@ -190,7 +190,7 @@ def _save(config: AgentConfig, saved: SavedIdentity, response: JoinResponse, *, 
         folder.mkdir(mode=0o700, exist_ok=True)
         identity = SavedIdentity(saved.key_pem, response.certificate_pem, response.trust, seeds=response.seeds)
         save_identity(folder, replace(identity, is_linked=is_linked))
-    _LOG.info("this host has joined the cluster; its join token is no longer needed")
+    _LOG.info("this host has joined the cluster; %s", response.notice or "its join token is no longer needed")
 
 
 def _as_member(config: AgentConfig, saved: SavedIdentity, seeds: tuple[str, ...]) -> AgentConfig:

@@ -32,6 +32,7 @@ from mesh.state.backups.kept_credentials import delete_invitations
 from mesh.state.backups.sealed import Membership
 from mesh.state.snapshot import capture, restore_store
 from mesh.state.store import Store
+from mesh.state.tables.admissions import AdmissionTable
 
 # Agents ignore what is older than their latest index, and the lost cluster went on after its backup. The new index
 # therefore follows the clock, faster than any cluster writes. It stays exact in JSON for 25,000 years.
@@ -87,6 +88,10 @@ def write_data_dir(
         create_index=index,
         modify_index=index,
     )
+    entries = store.admissions.all() if membership.admissions is None else membership.admissions
+    ended = set(map(fold, lost))
+    kept = (entry for entry in entries if entry.kind != "token" and fold(entry.node) not in ended)
+    store.admission_table = AdmissionTable(kept, index)
     key, root = agents.new_key(), store.agent_tls.roots[0]
     request = agents.load_request(agents.request(key, node))
     for one in (*membership.agent_keys, AgentKey(node, agents.pin_of(request), now_s + agents.LEAF_LIFE_S)):

@@ -58,6 +58,7 @@ class SealingBackups:
         return Membership(
             agent_tls=self._store.agent_tls,
             agent_keys=tuple(self._store.agent_keys.rows.values()),
+            admissions=table.all() if (table := self._store.admission_table) else None,
             lan_keys=_keys(self._lan),
             wan_keys=_keys(self._wan),
             clients=clients,

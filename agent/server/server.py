@@ -49,6 +49,7 @@ from agent.common.rpc.calls import (
     RejoinCall,
     RemoveDatacenterCall,
     RemoveNodeCall,
+    RemoveServer,
     RenewSessionCall,
     ReplicationCall,
     ReportPairsCall,
@@ -56,6 +57,7 @@ from agent.common.rpc.calls import (
     RevocationNoticeCall,
     ServerSettings,
     ServerSettingsCall,
+    ServersReport,
     SetPrimaryCall,
     SigningRequestCall,
     SignLeafCall,
@@ -70,10 +72,12 @@ from agent.server.auditor import Auditor
 from agent.server.backups.recovery_keys import handle_recovery_key
 from agent.server.backups.server_backups import ServerBackups
 from agent.server.bootstrap import Bootstrapper
+from agent.server.ca.admission_list import AdmissionList
 from agent.server.ca.agent_authority import AgentAuthority, makes_server
 from agent.server.ca.closing import Closing
 from agent.server.ca.join_check import JoinChecker, shared_settings
 from agent.server.ca.leaf_terms import LeafTerms, leaf_terms, with_granted_namespace
+from agent.server.ca.member_entries import MemberEntries
 from agent.server.ca.node_names import is_revoked, require_name_holder
 from agent.server.diagnostics import Diagnostics, own_report
 from agent.server.federation.admission import DatacenterAdmission
@@ -129,7 +133,6 @@ from agent.system.net.addresses import Address, join_address
 from agent.system.runtime import Runtime
 from agent.system.version import CONSUL_API_VERSION
 from mesh.acl.owners import may_accept_users, owner_row
-from mesh.ca.admission import admits_datacenter
 from mesh.ca.authority import requested_identity
 from mesh.errors import ProtocolError, Refused
 from mesh.gossip.config import GossipConfig
@@ -138,6 +141,7 @@ from mesh.gossip.members import Member
 from mesh.model.config.config_entry import ConfigEntry
 from mesh.model.query import ReadOptions
 from mesh.model.remote.mesh_gateways import runs_mesh_gateway
+from mesh.model.security.admissions import host_id
 from mesh.model.security.ca import IssuedLeaf
 from mesh.model.security.users import API_SERVER_NAME
 from mesh.model.session import Session
@@ -429,6 +433,18 @@ class ServerCluster(Cluster):
             unix_time_s=self.runtime.unix_time_s,
             has_leader=lambda: self.leadership.leader_id is not None,
         )
+        self.admissions = AdmissionList(
+            self.store,
+            self._writes.apply_here,
+            self._config,
+            self.port,
+            members=self.members,
+            keys=self.gossip_keys,
+            unix_time_s=self.runtime.unix_time_s,
+            audit=lambda event_type, payload: self.audit(event_type, payload),
+        )
+        self._member_entries = MemberEntries(self.store, self.admissions, self.raft, self._config, self.members)
+        self.subscribe(self._member_entries.handle_event)
         self.agent_authority = AgentAuthority(
             self.store,
             self._writes.apply_here,
@@ -436,7 +452,8 @@ class ServerCluster(Cluster):
             node=self._config.node_name,
             datacenter=self._config.datacenter,
             members=self.members,
-            keys=self.gossip_keys,
+            admissions=self.admissions,
+            fills_vacancy=self._member_entries.fills_vacancy,
             wan_keys=self._wan_keys,
             others=self._remote.all,
             renew_services=lambda action: self._duties.authority.renew(self_signed=action.self_signed),
@@ -466,7 +483,7 @@ class ServerCluster(Cluster):
             config,
             change=authority.change,
             members=self.members,
-            keys=self.gossip_keys,
+            admissions=self.admissions,
             is_waiting=authority.is_waiting,
             unix_time_s=self.runtime.unix_time_s,
         )
@@ -479,7 +496,8 @@ class ServerCluster(Cluster):
     def _admits_to_wan(self, host: str) -> bool:
         if not (self.port.is_closed or self.applicant.has_found_cluster):
             return True
-        return admits_datacenter(place_of_peer(host), self.port.trust, self.runtime.unix_time_s())
+        place = place_of_peer(host)
+        return place == "machine" or (place == "private" and self.admissions.is_first_hour)
 
     async def _operate_agent_tls(self, call: AgentTlsCall) -> AgentTlsReport:
         is_unchecked = self.acl.mode == "off" and call.asker.agent and self.port.is_closed
@@ -557,11 +575,20 @@ class ServerCluster(Cluster):
         return backend
 
     async def _remove_node(self, call: RemoveNodeCall) -> bool:
+        was_admitted = self.store.admissions.get(host_id(call.node)) is not None
+        await self.admissions.change(lambda: ((), (host_id(call.node),)))
         was_linked = self._links.force_leave(call.node, prune=call.prune)
         statuses = ("failed", "left") if call.prune else ("failed",)
         if any(one.name == call.node and one.status in statuses for one in self.gossip.members()):
             return await self.gossip.force_leave(call.node, prune=call.prune)
-        return was_linked or await self._duties.catalog.remove_unknown(call.node)
+        return was_linked or await self._duties.catalog.remove_unknown(call.node) or was_admitted
+
+    async def _operate_raft(self, call: OperatorCall) -> ServersReport:
+        before = self.voters.report().servers if isinstance(call.action, RemoveServer) else ()
+        report = await self.voters.operate(call.action)
+        removed = {one.address for one in before} - {one.address for one in report.servers}
+        await self._member_entries.end_servers(removed)
+        return report
 
     def _add_learning(self) -> None:
         apply, unix_time_s = self._writes.apply_here, self.time.unix_time_s
@@ -636,7 +663,7 @@ class ServerCluster(Cluster):
         self._proxy_statuses = ProxyStatuses(self, self._metrics)
         self._propagation = PropagationWaits(self, config.node_name, self._pool)
         response(DiagnosticsCall, Diagnostics(self.node_id, self.servers, self._pool, own, streams).answer)
-        response(OperatorCall, lambda call: self.voters.operate(call.action))
+        response(OperatorCall, self._operate_raft)
         response(BootstrapCall, self._bootstrapper.answer)
         response(ServerSettingsCall, settings)
         response(JoinCall, self.agent_authority.join, has=lambda _: not self.agent_authority.has_cluster)
@@ -736,6 +763,7 @@ class ServerCluster(Cluster):
             )
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self._closing.run)
+            nursery.start_soon(self._member_entries.run)
             nursery.start_soon(self._introductions.run)
 
     def _wan_keys(self) -> tuple[bytes, ...]:

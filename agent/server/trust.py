@@ -145,13 +145,14 @@ class LocalTrust(RemoteTrust):
     async def next(self, known: AgentTrust, until: float) -> AgentTrust | None:
         """Wait until the local state has trust settings (CA roots and revocations) newer than `known`, and return them.
 
-        Return None if the deadline `until` passes first.
+        Return None if the deadline `until` passes first, or once this server has the CA's key, which it then saves.
         """
+        had_key = self.authority() is not None
         while True:
             trust = trust_of(self._store, self._unix_time_s())
             if should_replace_trust(trust, known.index, known.cluster_id):
                 return trust
-            if trio.current_time() >= until:
+            if trio.current_time() >= until or (self.authority() is not None and not had_key):
                 return None
             await self._watches.wait((AGENT_TLS, ROOTS), until=until)
 

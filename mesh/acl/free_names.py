@@ -34,7 +34,8 @@ def owner_reason(store: Store, name: str, ignored: Collection[str] = ()) -> str:
     if name in owner_row(store.acl, FORMER).claimed:
         return "it has belonged to a host before"
     grants = [(row.node, row.granted) for row in rows]
-    grants += ((f"the join token {one.token_id}", one.services) for one in store.agent_tls.join_tokens if one.uses_left)
+    tokens = (entry for entry in store.admissions.others.values() if entry.uses_left)
+    grants += ((f"the join token {token.token_id}", token.services) for token in tokens)
     for holder, patterns in grants:
         for pattern in patterns:
             if covers(pattern, name) and pattern not in ("*", "https://*"):  # these would leave no name free

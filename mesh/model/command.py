@@ -18,6 +18,7 @@ from mesh.model.remote.peering import Peering, PeeringSecrets
 from mesh.model.remote.remotes import ImportChange, Origin, RemoteCluster
 from mesh.model.remote.replication import Primary, ReplicationMode
 from mesh.model.security.acl import AclKey, AclKind, AclMode, AclRow, AclSource, AclToken
+from mesh.model.security.admissions import AdmissionEntry
 from mesh.model.security.agent_tls import AgentKey, AgentTls
 from mesh.model.security.ca import CaConfig, CaRoot
 from mesh.model.session import Session
@@ -295,6 +296,18 @@ class AgentKeySet(msgspec.Struct, frozen=True, tag=True):
     now_s: float
 
 
+class AdmissionsChange(msgspec.Struct, frozen=True, tag=True):
+    """A command to end the admission entries with the IDs in `end`, and to store those in `put`.
+
+    The list's index must equal `cas_index`. `now_s` is the leader's Unix time, by which expired entries are removed.
+    """
+
+    put: tuple[AdmissionEntry, ...]
+    end: tuple[str, ...]
+    now_s: float
+    cas_index: int
+
+
 class AclSet(msgspec.Struct, frozen=True, tag=True):
     """A command to create or replace an ACL object, such as a policy, role or token.
 
@@ -489,6 +502,7 @@ Change = (
     | FormatsBegin
     | AgentTlsSet
     | AgentKeySet
+    | AdmissionsChange
     | AclSet
     | AclDelete
     | AclModeSet

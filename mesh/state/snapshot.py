@@ -29,6 +29,7 @@ from mesh.names import fold
 from mesh.state.replication.acl_copies import RecentChanges
 from mesh.state.snapshot_sections import (
     AclRows,
+    AdmissionRows,
     AgentKeyRows,
     AgentTlsRows,
     CheckRows,
@@ -63,6 +64,7 @@ from mesh.state.snapshot_sections import (
     WithdrawnPairRows,
 )
 from mesh.state.store import Store
+from mesh.state.tables.admissions import AdmissionTable
 from mesh.state.tables.intentions import IntentionEntry, IntentionTable, pair_key
 from mesh.state.tables.kv import KvTable
 from mesh.wire import WIRE_BYTES_MAX, Codec
@@ -106,6 +108,8 @@ def capture(
     withdrawn = store.pairs.withdrawn()
     agent_tls = None if as_backup or not store.agent_tls.modify_index else store.agent_tls
     agent_keys = () if as_backup else tuple(store.agent_keys.rows.values())
+    admissions = None if as_backup else store.admission_table
+    admitted, admissions_index = (admissions.all(), admissions.index) if admissions else ((), 0)
     acl, acl_copies = store.acl.rows.copy(), store.acl.copies.copy()
     remote_clusters = tuple(store.remotes.clusters.values())
     imports = [row for services in store.remotes.services.values() for row in services.values()]
@@ -140,6 +144,8 @@ def capture(
         if agent_tls is not None:
             yield AgentTlsRows((agent_tls,))
         yield from map(AgentKeyRows, _batches(agent_keys))
+        if admissions:  # an empty list differs from the first one
+            yield from (AdmissionRows(rows, admissions_index) for rows in list(_batches(admitted)) or [()])
         if sealed is not None:
             encrypted = sealed()
             yield SealedRows(rows=(encrypted,) if isinstance(encrypted, bytes) else encrypted)
@@ -432,6 +438,9 @@ class _Builder:
             case AgentKeyRows(rows):
                 for agent_key in rows:
                     self._store.agent_keys.restore_row(agent_key)
+            case AdmissionRows(rows, index):
+                self._store.admission_table = self._store.admission_table or AdmissionTable(index=index)
+                self._store.admission_table.put(rows)
             case RemoteClusterRows(rows):
                 for cluster in rows:
                     self._store.remotes.restore_cluster(cluster)

@@ -15,6 +15,7 @@ from mesh.model.remote.peering import Peering, PeeringSecrets
 from mesh.model.remote.remotes import ImportedService, RemoteCluster
 from mesh.model.remote.replication import Replica, ReplicationState
 from mesh.model.security.acl import AclMode, AclRow, AclSource
+from mesh.model.security.admissions import AdmissionEntry
 from mesh.model.security.agent_tls import AgentKey, AgentTls
 from mesh.model.security.ca import CaConfig, CaRoot
 from mesh.model.session import LockDelay, Session
@@ -172,6 +173,13 @@ class AgentKeyRows(msgspec.Struct, frozen=True, tag=True):
     rows: tuple[AgentKey, ...]
 
 
+class AdmissionRows(msgspec.Struct, frozen=True, tag=True):
+    """A snapshot section with entries of the admission list, and the list's index. Backups omit this section."""
+
+    rows: tuple[AdmissionEntry, ...]
+    index: int
+
+
 class SealedRows(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A section of backups with the encrypted `mesh.state.backups.sealed.Membership`. It is no part of the state."""
 
@@ -239,6 +247,7 @@ Frame = (
     | RestorationRows
     | AgentTlsRows
     | AgentKeyRows
+    | AdmissionRows
     | SealedRows
     | AclRows
     | RemoteClusterRows

@@ -14,6 +14,7 @@ from mesh.model.command import (
     AclDelete,
     AclModeSet,
     AclSet,
+    AdmissionsChange,
     AgentKeySet,
     AgentTlsSet,
     AutopilotSet,
@@ -72,6 +73,7 @@ from mesh.state.replication.overruled_intentions import Rules, overruling_intent
 from mesh.state.replication.replicas import ReplicaTable
 from mesh.state.summaries import Summaries
 from mesh.state.tables.acl import AclTable
+from mesh.state.tables.admissions import AdmissionTable, first_admissions
 from mesh.state.tables.agent_keys import AgentKeyTable
 from mesh.state.tables.catalog import Catalog
 from mesh.state.tables.config import ROUTING_KINDS, ConfigTable, EntryKey
@@ -122,6 +124,7 @@ class Store:
         self.autopilot = AutopilotConfig()
         self.agent_tls = AgentTls()
         self.agent_keys = AgentKeyTable()
+        self.admission_table: AdmissionTable | None = None  # until the first change; read `admissions`
         self.remotes = RemoteTable()
         self.peerings = PeeringTable()
         self.deletions = DeletionTable()
@@ -274,6 +277,8 @@ class Store:
                 return self._set_autopilot(config, cas_index, index, changed)
             case AgentTlsSet():
                 return self._set_agent_tls(command, index, changed)
+            case AdmissionsChange():
+                return self._change_admissions(command, index)
             case AgentKeySet():
                 self.agent_keys.set(command)
             case CoordinatesUpdate(rows):
@@ -340,6 +345,7 @@ class Store:
         self.autopilot = other.autopilot
         self.agent_tls = other.agent_tls
         self.agent_keys = other.agent_keys
+        self.admission_table = other.admission_table
         self.remotes = other.remotes
         self.peerings = other.peerings
         self.deletions = other.deletions
@@ -466,6 +472,21 @@ class Store:
             return False
         self.agent_tls = replace(command.value, create_index=former.create_index or index, modify_index=index)
         changed.add(AGENT_TLS)
+        return True
+
+    @property
+    def admissions(self) -> AdmissionTable:
+        """The admission list."""
+        return self.admission_table or first_admissions(self.agent_tls)
+
+    def _change_admissions(self, command: AdmissionsChange, index: int) -> bool:
+        table, state = self.admissions, self.agent_tls
+        if command.cas_index != table.index:
+            return False
+        table.apply(command, index)
+        if self.admission_table is None:
+            admission = replace(state.admission, approvals=(), open_until_s=0.0)
+            self.admission_table, self.agent_tls = table, replace(state, join_tokens=(), admission=admission)
         return True
 
     def _apply_entries(self, command: EntriesApply, index: int, changed: set[WatchKey]) -> bool:

@@ -97,7 +97,7 @@ def test_the_gossip_key_and_a_members_join_admit_clients_and_no_server(net, serv
         assert "run it on a server" in scaled.mesh(attempt, status=1)
 
 
-def test_a_new_or_wiped_server_needs_an_approval_even_in_the_first_hour(net):
+def test_a_wiped_server_that_no_retry_join_yields_needs_an_approval_even_in_the_first_hour(net):
     fast = '-hcl=autopilot { server_stabilization_time = "0s" }'
     servers = [net.start(f"s{n}", n, "-server", "-bootstrap-expect=3", net.seed(0), fast) for n in range(3)]
     first, wiped = servers[0], servers[2]

@@ -50,7 +50,7 @@ def test_root_keeps_its_host_without_servers_and_loses_everything_when_revoked(t
         see(host, "mesh catalog services", "web")
 
         stolen = host.require("cat /var/lib/mesh/host-token").strip()
-        assert "is revoked too" in server.require("mesh tls revoke -compromised host1")
+        assert "joining by" in server.require("mesh tls revoke -compromised host1")
         see(server, f"mesh members -token {stolen}", "...ACL not found...")
         see(new, command, "...no such join token...")
         host.require("systemctl stop mesh")

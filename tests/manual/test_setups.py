@@ -24,6 +24,7 @@ WITHOUT_AGENT = {"empty", "installed", "behind_nat", COMPOSE_SETUP}
 # The examples that run an open or a hand-written agent, or none, by their page's name and their setup.
 EXCEPTIONS = {
     ("README", "empty"): "it shows agents that are run by hand",
+    ("admission", "empty"): "only a cluster from `mesh agent` admits hosts by address",
     ("hardening", "empty"): "it secures an open cluster",
     ("index", "empty"): "the tutorial continues the README's example, without root",
     ("migrate-from-consul", "consul"): "it starts from a Consul cluster, and keeps that cluster's tokens and CA",

@@ -385,7 +385,7 @@ OTHER_COMMANDS = {
     "They follow Consul's contract": """acl *, agent, config write, connect ca set-config, connect envoy, intention create,
         keyring, kv *, lock, login, maint, operator *, peering *, services export, services register, snapshot *""",
     "They write what a file or another system has": "apply, k8s *, migrate *",
-    "They only create objects, or set the values that they name": """connect ca csr, connect ca import,
+    "They only create objects, or set the values that they name": """admission *, connect ca csr, connect ca import,
         connect ca outage-tolerance, context set, defaults, init, intention learn, intention suggest, join, join-token *,
         metrics *, replication *, secure, service grant, service token, tls *, upgrade check, workloads close-ports,
         workloads enable""",

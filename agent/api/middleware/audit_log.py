@@ -74,7 +74,11 @@ class AuditLog:
             "allowed": not denied,
             "stage": "OperationComplete",
         }
-        line = self._line("audit", payload)
+        self.write("audit", payload)
+
+    def write(self, event_type: str, payload: object) -> None:
+        """Write an event."""
+        line = self._line(event_type, payload)
         for writer in self._writers:
             writer.write(line)
 

@@ -171,12 +171,15 @@ class AgentTlsApi(Endpoints):
 
     @route(
         "PUT /v1/operator/tls/revoke/:node",
-        "Revoke the certificates, ACL tokens and join token of a node, and remove it from the catalog",
+        "Revoke the certificates, ACL tokens and admission of a node, and remove it from the catalog",
         by_servers("operator", "write"),
         query=("compromised", "keep-join-token"),
         parameters={
-            "compromised": (FLAG, "Reject requests to retire old roots until the service CA has another key"),
-            "keep-join-token": (FLAG, "Keep the join token that admitted the node"),
+            "compromised": (
+                FLAG,
+                "End every admission entry that the node could use, and keep old roots until the CA is new",
+            ),
+            "keep-join-token": (FLAG, "No effect: only `compromised` ends a shared join token"),
         },
         answer=TlsStatus,
     )
@@ -185,7 +188,7 @@ class AgentTlsApi(Endpoints):
         compromised, keeps = request.params.has("compromised"), request.params.flag("keep-join-token")
         if compromised and keeps:
             raise InvalidRequest("A compromised node has its join token, so that token cannot be kept")
-        action = RevokeAgent(node=node, compromised=compromised, keeps_admission=keeps)
+        action = RevokeAgent(node=node, compromised=compromised, keeps_admission=not compromised)
         return json_response(_status(await self._operate(request.token, action)))
 
     @route(

@@ -2,16 +2,18 @@
 
 import re
 import shlex
+import time
 from collections.abc import Iterable
-from fnmatch import fnmatchcase
+from datetime import datetime
 from typing import cast
 
 import click
 
 from agent.cli.common.client import Api, CallFailed, Json, connect
 from agent.cli.common.flags import GoCommand, GoGroup, api_flags, format_flag
-from agent.cli.common.live_calls import print_cut
-from agent.cli.common.output import print_json, print_table
+from agent.cli.common.live_calls import confirm_cut, print_cut, yes_flag
+from agent.cli.common.output import print_json, print_table, printable
+from agent.cli.security.admission import Entry, described, ended_by_requirement, read_entries
 from agent.cli.security.revocations import warn_of_valid_certificates
 from agent.cli.service_mesh.ca_roots import RETIRING, retire_roots, retired_calls
 from agent.cli.setup.invitation import create_credential, join_command, shares_credential
@@ -22,6 +24,7 @@ lazy from mesh.ca.admission import approval_command
 
 TLS, TOKENS = "/v1/operator/tls", "/v1/operator/join-tokens"
 ACL_MODE = "/v1/acl/mode"
+_CLIENTS_TOKEN: dict[str, Json] = {"Uses": 100_000, "TTL": "8760h"}  # the limits, since it replaces a lasting entry
 
 
 def rows_of(value: Json) -> list[dict[str, Json]]:
@@ -92,12 +95,22 @@ def _format_list(value: Json) -> str:
     default=None,
     help="Admit new clients only with a join token. With =false, the gossip key is enough. [default: unchanged]",
 )
+@yes_flag
 @api_flags
 def require(*, force: bool, clients_by_token: bool | None = None, **_: object) -> None:
     """Require a certificate from every agent, and reject those without one. `mesh tls prefer` reverts this."""
     clients: dict[str, Json] = {} if clients_by_token is None else {"ClientsByToken": clients_by_token}
-    connect().put(TLS, body={"Required": True, "Force": force, **clients})
+    api = connect()
+    confirm_cut(
+        "Requiring certificates", ended_by_requirement(api, ends_client_key=bool(clients_by_token)), "Continue?"
+    )
+    api.put(TLS, body={"Required": True, "Force": force, **clients})
     click.echo("Agents without a certificate are now rejected. Add new hosts with `mesh join-token create`.")
+    for entry in read_entries(api):
+        if entry["Kind"] == "key":
+            click.echo(
+                f"The gossip key still admits {entry['Role']}s, until you run `mesh admission end {entry['ID']}`."
+            )
 
 
 @click.command("prefer")
@@ -125,28 +138,39 @@ def rotate(*, forget: bool, **_: object) -> None:
 @click.option(
     "-compromised",
     is_flag=True,
-    help="Also invalidate the node's service certificates: rotate the service CA, and retire its old roots.",
+    help="Also end every admission entry that it could use again, rotate the service CA, and retire the old roots.",
 )
-@click.option("-keep-join-token", is_flag=True, help="Keep the join token that admitted the node, for other hosts.")
+@click.option("-keep-join-token", is_flag=True, hidden=True)  # the default
+@yes_flag
 @api_flags
 def revoke(*, node: str, compromised: bool = False, keep_join_token: bool = False, **_: object) -> None:
-    """Revoke a node's certificates, ACL tokens and join token, and remove it and its services from the catalog.
+    """Revoke a node's certificates, ACL tokens and admission, and remove it and its services from the catalog.
 
     To remove a host that you still trust, prefer `mesh leave` there, or `mesh force-leave` if it is gone.
     """
     api = connect()
-    before = rows_of(api.aside(TOKENS))
+    shared = [entry for entry in read_entries(api, node) if fold(entry["Node"]) != fold(node)]
+    for entry in shared:
+        entry["Admitted"] = [name for name in entry["Admitted"] if name != fold(node)]
+    lines, tokens = (
+        [f"{entry['ID']} ({entry['Role']}): {described(entry)}" for entry in shared],
+        rows_of(api.aside(TOKENS)),
+    )
+    if compromised and not keep_join_token:
+        confirm_cut(f"Revoking {node}", [f"joining by {line}" for line in lines], "Revoke it?")
     params = ({"compromised": ""} if compromised else {}) | ({"keep-join-token": "true"} if keep_join_token else {})
     found = api.put(f"{TLS}/revoke/{segment(node)}", params)
     assert isinstance(found, dict)
     click.echo(f"The certificates of {node} are revoked. It needs a join token to rejoin.")
-    _print_revoked_tokens(before, api.aside(TOKENS), node)
+    if compromised:
+        _replace_entries(api, shared, tokens)
+    elif lines:
+        click.echo(f"{node} could still join under another name, by these entries. `mesh admission end ID` ends one.")
+        click.echo("".join(f"  {printable(line)}\n" for line in lines), nl=False)
     if not found["Required"]:
         click.echo("Certificates are not required, so the node can still join without one. Run `mesh tls require`.")
     elif found["GossipEncrypted"]:
         click.echo("The node also has the gossip key. Disconnect it, then replace the key: `mesh tls renew-secrets`.")
-        if found.get("AdmitsByAddress") or not (found.get("ClientsByToken") or found.get("GeneratedGossipKey")):
-            click.echo("With that key, it can join under another name. Run `mesh tls require -clients-by-token`.")
     members = api.aside("/v1/agent/members")
     if members and fold(node) not in {fold(str(one["Name"])) for one in rows_of(members)}:
         click.echo(f"Note: no current member is named {node}; check the name with `mesh members`", err=True)
@@ -164,25 +188,25 @@ def revoke(*, node: str, compromised: bool = False, keep_join_token: bool = Fals
     click.echo(f"Also delete any ACL token that you have put on {node}.")
 
 
-def _print_revoked_tokens(before: list[dict[str, Json]], after: Json, node: str) -> None:
-    for token in before if isinstance(after, list) else ():
-        if (admitted := _admitted(token)) and all(one["ID"] != token["ID"] for one in rows_of(after)):
-            others = [one for one in admitted if one not in (fold(node), "*")]
-            also = f" These hosts also joined with it, and stay members: {_format_list(others)}" if others else ""
-            click.echo(f"Join token {token['ID']} is revoked too.{also}")
-    if any(fold(node) in _admitted(token) for token in before):
-        return
-    for token in rows_of(after):  # a stored token may lack the record of the nodes that it admitted
-        if fnmatchcase(fold(node), fold(str(token["Node"]))):
-            click.echo(
-                f"Join token {token['ID']} still admits hosts. If {node} joined with it or has seen it, run "
-                f"`mesh join-token revoke {token['ID']}`."
-            )
-
-
-def _admitted(token: dict[str, Json]) -> list[Json]:
-    admitted = token.get("Admitted")
-    return admitted if isinstance(admitted, list) else []
+def _replace_entries(api: Api, ended: list[Entry], tokens: list[dict[str, Json]]) -> None:
+    """Create and print a join token in place of each shared entry on which other hosts depend."""
+    wanted: dict[str, dict[str, Json]] = {}
+    for token in (token for token in tokens if any(entry["ID"] == token["ID"] for entry in ended)):
+        left_s = datetime.fromisoformat(str(token["ExpirationTime"])).timestamp() - time.time()
+        limits = {name: token[name] for name in ("Role", "Node", "Replace", "Services")}
+        wanted[str(token["ID"])] = limits | {"Uses": token["UsesLeft"], "TTL": f"{max(60, int(left_s))}s"}
+    if used := [one["ID"] for one in ended if one["Kind"] != "token" and one["Role"] == "client" and one["Admitted"]]:
+        wanted[" and ".join(used)] = _CLIENTS_TOKEN
+    for replaced, body in wanted.items():
+        try:
+            made = api.attempt("PUT", TOKENS, body=body).json()
+        except CallFailed as error:
+            click.echo(f"Replace {replaced} with `mesh join-token create`. That failed here: {error}", err=True)
+        else:
+            click.echo(f"In place of {replaced}, give new hosts this join token until {made['ExpirationTime']}:")
+            click.echo(f"  {made['Token']}")
+    if ended:
+        click.echo("`mesh admission list` shows the remaining ways to join.")
 
 
 @click.group("join-token", cls=GoGroup)

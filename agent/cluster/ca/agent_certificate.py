@@ -312,6 +312,8 @@ class AgentCertificate:
         )
         if keys and not known and not proven:
             raise Refused("the server that answered does not have this cluster's gossip key")
+        if response.notice:
+            _LOG.warning("%s", response.notice)
         return response.certificate_pem, response.trust
 
     async def _keep_saved(self) -> None:

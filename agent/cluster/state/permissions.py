@@ -6,6 +6,7 @@ from typing import Any, Final
 from agent.common.rpc.calls import (
     AclCopyCall,
     AclNewsCall,
+    AddAdmission,
     AdoptNamesCall,
     AgentTlsAction,
     AgentTlsCall,
@@ -24,6 +25,7 @@ from agent.common.rpc.calls import (
     EdgesGatherCall,
     EdgesPollCall,
     ElsewhereCall,
+    EndAdmission,
     EntryBatchCall,
     EstablishCall,
     EventCall,
@@ -42,6 +44,7 @@ from agent.common.rpc.calls import (
     LearnCall,
     LinkCall,
     LinkRelayCall,
+    ListAdmissions,
     ListPairsCall,
     ListServers,
     LoginCall,
@@ -95,6 +98,7 @@ from mesh.acl.identities import require_namespace
 from mesh.ca.authority import requested_identity
 from mesh.errors import PermissionDenied
 from mesh.model.catalog import SIDECAR_KIND
+from mesh.model.security.admissions import host_id
 from mesh.model.security.agent_tls import AgentTls
 from mesh.model.security.ca import OWN_KEY
 from mesh.model.security.workload_identity import from_acl_name
@@ -207,7 +211,9 @@ def _authorize_primary(_: Store, authorizer: AclAuthorizer, __: object) -> None:
 
 
 def _agent_tls(store: Store, authorizer: AclAuthorizer, call: AgentTlsCall) -> None:
-    authorizer.require("operator", "read" if isinstance(call.action, ShowAgentTls) else "write")
+    if call.action == EndAdmission(entry_id=host_id(call.asker.agent), is_leaving=True):
+        return
+    authorizer.require("operator", "read" if isinstance(call.action, ShowAgentTls | ListAdmissions) else "write")
     if _exposes_secrets(store.agent_tls, call.action):
         authorizer.require("acl", "write")
 
@@ -224,7 +230,7 @@ def _exposes_secrets(state: AgentTls, action: AgentTlsAction) -> bool:
         case CreateJoinToken():
             # A client receives the gossip key, which is enough to add a server unless servers need a join token.
             return action.role == "server" or action.replaces or bool(action.services) or not state.guards_servers
-        case ApproveHost():
+        case ApproveHost() | AddAdmission():
             return action.role == "server" or not state.admission.gossip_key
     return False
 

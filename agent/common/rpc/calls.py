@@ -43,6 +43,7 @@ from mesh.model.security.acl import (
     Registrants,
     Rule,
 )
+from mesh.model.security.admissions import AdmissionEntry
 from mesh.model.security.agent_tls import AgentRole, AgentTrust, Approval, RecoveryKey
 from mesh.model.security.ca import CaConfig, IssuedLeaf
 from mesh.model.session import Session
@@ -813,6 +814,7 @@ class JoinResponse(msgspec.Struct, frozen=True):
     gossip_keys: tuple[bytes, ...] = ()
     seeds: tuple[str, ...] = ()
     external_addresses: tuple[str, ...] = ()
+    notice: str = ""  # what this host or a later one will need to join, for the agent's log
 
     def __repr__(self) -> str:  # omits the keys
         return f"JoinResponse(seeds={self.seeds})"
@@ -823,7 +825,7 @@ class JoinCall(LeaderCall[JoinResponse], frozen=True, tag="join"):
 
     The agent authenticates with a join token (`token_id`, `secret`), with proof that it has the gossip key
     (`key_proof`), or with an earlier and possibly expired certificate for the same key (`certificate_pem`). Any other
-    needs a reason of `mesh.ca.admission`, such as a member's `voucher`. The receiving server sets `source` and `place`.
+    needs another entry of the admission list, or a member's `voucher`. The receiving server sets `source` and `place`.
     """
 
     csr_der: bytes
@@ -951,13 +953,13 @@ class RequireTls(msgspec.Struct, frozen=True, tag="require"):
 class RevokeAgent(msgspec.Struct, frozen=True, kw_only=True, tag="revoke"):
     """An action that revokes the certificates of the agent on `node`, and removes the node from the catalog.
 
-    With `compromised`, old roots cannot be retired until the service CA has another key. Unless `keeps_admission` is
-    true, the join token that admitted the node is revoked too.
+    It ends the node's own admission entries. With `compromised`, it ends every entry that the node could use, and old
+    roots cannot be retired until the service CA has another key.
     """
 
     node: str
     compromised: bool = False
-    keeps_admission: bool = False
+    keeps_admission: bool = False  # only a leader of `PREVIOUS` reads this; it keeps the node's join token
 
 
 class RotateAuthority(msgspec.Struct, frozen=True, tag="rotate"):
@@ -1008,6 +1010,26 @@ class ApproveHost(msgspec.Struct, frozen=True, kw_only=True, tag="approve"):
     pin: str
 
 
+class ListAdmissions(msgspec.Struct, frozen=True, kw_only=True, tag="list_admissions"):
+    """An action that reads the admission entries in effect, or only those that the member `usable_by` could use."""
+
+    usable_by: str = ""
+
+
+class AddAdmission(msgspec.Struct, frozen=True, kw_only=True, tag="add_admission"):
+    """An action that admits a network, or without one the holders of the gossip key."""
+
+    role: AgentRole
+    network: str = ""
+
+
+class EndAdmission(msgspec.Struct, frozen=True, kw_only=True, tag="end_admission"):
+    """An action that ends an admission entry. An agent that `is_leaving` ends its own, and needs no permission."""
+
+    entry_id: str
+    is_leaving: bool = False
+
+
 class WaitingHost(msgspec.Struct, frozen=True, kw_only=True):
     """A host that has asked to join from the IP address `address`, and needs an approval."""
 
@@ -1019,6 +1041,9 @@ class WaitingHost(msgspec.Struct, frozen=True, kw_only=True):
 
 AgentTlsAction = (
     ShowAgentTls
+    | ListAdmissions
+    | AddAdmission
+    | EndAdmission
     | ApproveHost
     | RequireTls
     | RevokeAgent
@@ -1084,6 +1109,7 @@ class AgentTlsReport(msgspec.Struct, frozen=True, kw_only=True):
     waiting: tuple[WaitingHost, ...] = ()
     approvals: tuple[Approval, ...] = ()  # the valid ones whose hosts have not joined yet
     members_to_upgrade: tuple[str, ...] = ()  # the cluster closes once there are none
+    admissions: tuple[AdmissionEntry, ...] = ()  # only for `ListAdmissions`
 
     def __repr__(self) -> str:  # omits the token
         return f"AgentTlsReport(required={self.required}, members={self.members})"

@@ -1,25 +1,22 @@
 """The CA for agent certificates, which runs on the leader.
 
-It authenticates joining agents, signs their certificates, manages join tokens, and controls whether agents must use
-mTLS.
+It signs and revokes the certificates of the agents that `admission_list` admits, and controls whether they need mTLS.
 """
 
-import hashlib
 import hmac
 import logging
 from collections.abc import Awaitable, Callable, Sequence
 from dataclasses import dataclass, field
-from fnmatch import fnmatchcase
 from typing import assert_never
 from weakref import WeakValueDictionary
 
+import msgspec
 import trio
 from cryptography import x509
 from msgspec.structs import replace
 
 from agent.cluster.gossip.servers import (
     CERTIFIED,
-    EXTERNAL_TAG,
     PIN_TAG,
     SERVER_ROLE,
     TLS_TAG,
@@ -28,16 +25,19 @@ from agent.cluster.gossip.servers import (
 )
 from agent.common.config import AgentConfig
 from agent.common.rpc.calls import (
+    AddAdmission,
     AgentTlsAction,
     AgentTlsMember,
     AgentTlsReport,
     ApproveHost,
     CreateJoinToken,
+    EndAdmission,
     FederateCall,
     JoinCall,
     JoinCheckCall,
     JoinResponse,
     JoinTokenInfo,
+    ListAdmissions,
     MeetCall,
     RejoinCall,
     RejoinResponse,
@@ -52,29 +52,34 @@ from agent.common.rpc.calls import (
     WaitingHost,
 )
 from agent.common.rpc.port_tls import PortTls
+from agent.server.ca.admission_list import ATTEMPTS, AdmissionList, gossip_digest
 from agent.server.ca.closing import members_to_upgrade
+from agent.server.ca.join_tokens import JoinTokens
 from agent.server.ca.leaf_terms import outage_warnings
 from agent.server.ca.name_owners import NameOwners
-from agent.server.ca.node_names import NAMES_MAX, displaced_message, is_revoked, name_conflict, name_in_use
+from agent.server.ca.node_names import (
+    NAMES_MAX,
+    displaced_message,
+    is_revoked,
+    name_conflict,
+    name_in_use,
+    revoked_names,
+)
 from agent.server.ca.revocations import legacy_gaps, revocation_gaps
-from agent.server.ca.waiting_hosts import WaitingHosts
 from agent.system.net.addresses import join_address
 from agent.system.runtime import Runtime
 from mesh.acl.agents import ANY_NODE, REMOTE_DATACENTER
 from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.acl.host_tokens import host_tokens, tokens_of_host
-from mesh.acl.owners import checked_names
 from mesh.ca import agents
-from mesh.ca.admission import Candidate, JoinDecision, Policy, approval_command, decide, place_of
 from mesh.ca.agents import proof
 from mesh.ca.parsing import converting_errors
 from mesh.errors import Code, NoLeader, NotFound, Refused, Unreachable
-from mesh.gossip.admission import Admission as Networks
 from mesh.gossip.links import is_linked
 from mesh.gossip.members import Member
 from mesh.model.command import AclDelete, AgentKeySet, AgentTlsSet, Applied, Command, CommandResult, Deregister
+from mesh.model.security.admissions import AdmissionEntry
 from mesh.model.security.agent_tls import (
-    APPROVAL_S,
     Admission,
     AgentKey,
     AgentRole,
@@ -82,7 +87,6 @@ from mesh.model.security.agent_tls import (
     AgentTls,
     AgentTrust,
     Approval,
-    JoinToken,
     OtherDatacenter,
     Stage,
     datacenter_pattern,
@@ -93,11 +97,6 @@ from mesh.wire import encode
 
 _LOG = logging.getLogger("mesh.ca")
 
-ATTEMPTS = 5  # compare-and-set attempts per change
-REPEAT_S = 600.0  # how long a join may be repeated without using its token again
-RECENT_USES_MAX = 128  # for each token; every join rewrites them in the Raft log
-ADMITTED_MAX = 256  # names stored with a token; beyond that, revoking any node that could have used it revokes it
-TOKENS_MAX = 1000
 RENEWAL_WAIT_S = 30.0  # for all running clients to renew before the old CA is dropped; less than an RPC's timeout
 RENEWAL_RESUME_S = 600.0  # within this time, a repeated request goes on waiting and does not rotate again
 RENEWAL_SETTLE_S = 1.0  # for the last certificate to reach its agent, and for the servers to sign their own
@@ -122,7 +121,6 @@ def trust_of(store: Store, now_s: float, given: tuple[str, ...] = ()) -> AgentTr
         admissions_since_s=state.admissions_since_s,
         admits_by_address=not state.required,
         stage=state.admission.stage,
-        open_until_s=state.admission.open_until_s,
         has_generated_key=bool(state.admission.gossip_key),
     )
 
@@ -131,7 +129,7 @@ def makes_server(action: AgentTlsAction) -> bool:
     """Return whether an operator's action lets a new host become a server."""
     if isinstance(action, RequireTls):
         return not action.required
-    return isinstance(action, ApproveHost | CreateJoinToken) and action.role == "server"
+    return isinstance(action, ApproveHost | CreateJoinToken | AddAdmission) and action.role == "server"
 
 
 @dataclass(frozen=True, kw_only=True)
@@ -155,7 +153,8 @@ class AgentAuthority:
         node: str,
         datacenter: str,
         members: Callable[[], Sequence[Member]],
-        keys: Callable[[], Sequence[bytes]],
+        admissions: AdmissionList,
+        fills_vacancy: Callable[[JoinCall], Awaitable[bool]],
         wan_keys: Callable[[], Sequence[bytes]],
         others: Callable[[], Sequence[ServerMember]],
         server_addresses: Callable[[], Sequence[str]],
@@ -167,7 +166,7 @@ class AgentAuthority:
     ) -> None:
         """Create the CA.
 
-        `keys` and `wan_keys` are functions that return the LAN and WAN gossip keys. `others` is a function that returns
+        `wan_keys` is a function that returns the WAN pool's gossip keys. `others` is a function that returns
         the servers of remote datacenters. `server_addresses` is a function that returns the local servers' RPC
         addresses, which are written into join tokens. `port` holds the TLS settings of this server's RPC port,
         including any certificates that the operator has configured. `responding` pings members, and returns those that
@@ -179,9 +178,11 @@ class AgentAuthority:
         self._node = node
         self._datacenter = datacenter
         self._members = members
-        self._own_keys = keys
+        self._admissions = admissions
+        self._fills_vacancy = fills_vacancy
+        self._tokens = JoinTokens(store, admissions, runtime)
         self._config = config
-        self._waiting = WaitingHosts()
+        self._waiting = admissions.waiting
         self._wan_keys = wan_keys
         self._others = others
         self._server_addresses = server_addresses
@@ -215,10 +216,6 @@ class AgentAuthority:
         """True if this server knows an agent CA, from its log or from its last run."""
         return bool(self._store.agent_tls.roots or self._port.trust.roots)
 
-    def _keys(self) -> Sequence[bytes]:
-        generated = self._store.agent_tls.admission.gossip_key  # a moment before this server's keyring has it
-        return self._own_keys() or ((generated,) if generated else ())
-
     def _trust(self) -> AgentTrust:
         return trust_of(self._store, self._runtime.unix_time_s(), self._port.given.roots)
 
@@ -230,7 +227,7 @@ class AgentAuthority:
         return int(self._runtime.new_uuid().replace("-", ""), 16) | 1
 
     async def change(self, change: Callable[[AgentTls], AgentTls]) -> None:
-        """Update the replicated agent TLS state (CA roots, join tokens, revocations) with compare-and-set.
+        """Update the replicated agent TLS state (CA roots, settings, revocations) with compare-and-set.
 
         `change` is a function from the current state to the new one. Raises Refused if five attempts in a row conflict
         with concurrent updates.
@@ -263,7 +260,7 @@ class AgentAuthority:
             raise Refused(f"{call.node[:64]!r} is not a valid node name")
         async with self._admitting.setdefault(fold(call.node), trio.Lock()):
             try:
-                await self._admit(call, csr)
+                entry = await self._admit(call, csr)
             except Refused as error:
                 host = WaitingHost(node=call.node, role=call.role, pin=agents.pin_of(csr), address=call.source)
                 if error.code != Code.NEEDS_APPROVAL or self._waiting.add(host, trio.current_time()):
@@ -287,22 +284,23 @@ class AgentAuthority:
         if renewal := self._open_renewal():
             renewal.renewed.add(call.node)
         trust = self._trust()
-        keys = tuple(self._keys())
+        keys = tuple(self._admissions.keys())
         return JoinResponse(
             certificate_pem,
             trust,
             proof(keys[0], "trust", call.csr_der + encode(trust.roots)) if keys else b"",
             gossip_keys=keys if call.token_id else (),
             seeds=self._seeds() if call.token_id else (),
-            external_addresses=self._external_addresses() if call.token_id else (),
+            external_addresses=self._admissions.external_addresses() if call.token_id else (),
+            notice=self._admissions.notice(entry),
         )
 
     async def rejoin(self, call: RejoinCall) -> RejoinResponse:
         """Return the gossip keys and seeds to an agent with a certificate, which proves that it has its private key."""
-        admission, keys, trust = self._store.agent_tls.admission, tuple(self._keys()), self._trust()
+        admission, keys, trust = self._store.agent_tls.admission, tuple(self._admissions.keys()), self._trust()
         if not trust.roots:
             raise NoLeader("this server has not loaded the agent CA yet; try again")
-        is_approved = any(approval.node == call.asker.agent for approval in admission.approvals)
+        is_approved = any(one.pin and one.node == call.asker.agent for one in self._store.admissions.others.values())
         if keys and not admission.gossip_key and not is_approved:
             return RejoinResponse(trust=trust, is_encrypted=True, gossip_keys=(), seeds=self._seeds())
         return RejoinResponse(trust=trust, is_encrypted=bool(keys), gossip_keys=keys, seeds=self._seeds())
@@ -314,15 +312,15 @@ class AgentAuthority:
     def is_outside(self, call: JoinCheckCall) -> bool:
         """Return whether a client has called an external address, and so cannot be expected to reach gossip ports."""
         is_client = call.role == "client" and bool(call.server_host)
-        return is_client and bool(self._external_addresses()) and not is_own_address(call.server_host, self._seeds())
-
-    def _external_addresses(self) -> tuple[str, ...]:
-        servers = (one for one in self._members() if one.tags.get("role") == SERVER_ROLE and one.status == "alive")
-        return tuple(dict.fromkeys(one.tags[EXTERNAL_TAG] for one in servers if EXTERNAL_TAG in one.tags))
+        return (
+            is_client
+            and bool(self._admissions.external_addresses())
+            and not is_own_address(call.server_host, self._seeds())
+        )
 
     def require_admissible(self, call: JoinCheckCall) -> None:
         """Raise Refused unless the join token is valid for this node, and the node's name is available."""
-        may_replace = self._join_token(self._store.agent_tls, call, "").replaces
+        may_replace = self._tokens.require(call, "").replaces
         if not may_replace and (problem := self._name_check(call.node, "")()):
             raise Refused(problem)
 
@@ -335,33 +333,29 @@ class AgentAuthority:
             self._store, (one for one in self._members() if one.tags.get(PIN_TAG) not in revoked), node, pin
         )
 
-    async def _admit(self, call: JoinCall, csr: x509.CertificateSigningRequest) -> None:
+    async def _admit(self, call: JoinCall, csr: x509.CertificateSigningRequest) -> AdmissionEntry | None:
         """Check a joining agent's credentials and node name, and record its public key as the owner of that name.
 
-        Raises Refused if the credentials are invalid or the name is in use.
+        Return the entry that has admitted it, if it needed one. Raises Refused if it is denied, or the name is in use.
         """
         pin, state, keys = agents.pin_of(csr), self._store.agent_tls, self._store.agent_keys
-        services: tuple[str, ...] = ()
-        if call.token_id:
-            token = self._join_token(state, call, pin)
-            may_replace, services = token.replaces, token.services
-        elif call.certificate_pem:
-            if problem := self._renewal_problem(call, csr, state):
-                raise Refused(problem)
-            may_replace = True
-        else:
-            await self._require_admission(call, pin)
-            may_replace = False
+        is_renewal = bool(call.certificate_pem) and not call.token_id
+        if is_renewal and (problem := self._renewal_problem(call, csr, state)):
+            raise Refused(problem)
+        entry = None if is_renewal else await self._require_entry(call, pin)
+        may_replace = is_renewal or (entry is not None and entry.replaces)
         # A server can read every key anyway. Hosts that an address can admit trust each other.
-        needs_free_name = not may_replace and call.role == "client" and self._is_required()
+        needs_free_name = not may_replace and call.role == "client" and self._admissions.is_required
         name_problem = self._name_check(call.node, pin) if needs_free_name else lambda: ""
         if problem := name_problem():
             raise Refused(problem)
         former = keys.rows.get(fold(call.node))
         if former is None and len(keys.rows) >= NAMES_MAX and not self._has_expired_key():
             raise Refused(f"{NAMES_MAX} node names were certified within 30 days, which is the limit; reuse a name")
-        if call.token_id:
-            await self._spend(call, pin)
+        if entry and entry.kind == "token":
+            await self._tokens.spend(call, pin)
+        elif entry:
+            await self._admissions.record_use(entry, call)
         if not may_replace and (former is None or former.pin != pin):
             await self._owners().clear(call.node)  # a name that has become free is no way to a former host's services
             if former is None:
@@ -371,7 +365,8 @@ class AgentAuthority:
             if former is not None:
                 await self._set_key(former)
             raise Refused(problem)
-        await self._owners().admit(call.node, services)
+        await self._owners().admit(call.node, entry.services if entry else ())
+        return entry
 
     def _has_expired_key(self) -> bool:
         return next(iter(self._store.agent_keys.rows.values())).expires_at_s < self._runtime.unix_time_s()
@@ -380,81 +375,28 @@ class AgentAuthority:
         await self._apply(AgentKeySet(key, self._runtime.unix_time_s()))
 
     def _seeds(self) -> tuple[str, ...]:
-        servers = (one for one in self._members() if one.tags.get("role") == SERVER_ROLE and one.status == "alive")
-        return tuple(join_address((one.address, one.port)) for one in servers)
+        return tuple(join_address((one.address, one.port)) for one in self._admissions.servers())
 
-    def _is_required(self) -> bool:
-        return self._store.agent_tls.required or self._port.given.verify_incoming
-
-    def _policy(self) -> Policy:
-        state, admission = self._store.agent_tls, self._store.agent_tls.admission
-        by_token: dict[AgentRole, bool] = {"server": state.servers_by_token, "client": state.clients_by_token}
-        return Policy(
-            key_source="generated" if admission.gossip_key else "operator" if self._keys() else "none",
-            token_roles=tuple(role for role, needs_token in by_token.items() if needs_token),
-            # Behind a load balancer, every caller seems to be in a private network.
-            is_restricted=self._is_required() or bool(self._external_addresses()),
-            certifies_clients=self._port.given.certifies_clients and not state.required,
-            is_open=admission.stage == Stage.OPEN or bool(admission.kept_open_by),
-            is_first_hour=self._runtime.unix_time_s() < admission.open_until_s,
-            is_on_loopback=place_of(self._config.bind_address, ()) == "machine",
-            enforces_acls=self._store.acl.mode.mode != "off",
-        )
-
-    def _was_revoked(self, node: str, pin: str) -> bool:
-        """Return whether the name was ever revoked, or the key is that of a revoked node."""
-        revoked = self._store.agent_tls.revoked
-        keys = self._store.agent_keys.rows
-        has_key = any(fold(name) in keys and is_revoked(self._store, name, pin) for name in revoked)
-        return has_key or fold(node) in map(fold, revoked)
-
-    async def _require_admission(self, call: JoinCall, pin: str) -> None:
-        """Raise Refused unless a host without a join token or a certificate may join under its name."""
-
-        def is_proved(given: bytes, purpose: str, content: bytes) -> bool:
-            return any(hmac.compare_digest(proof(key, purpose, content), given) for key in self._keys())
-
-        now_s, approvals = self._runtime.unix_time_s(), self._store.agent_tls.admission.approvals
-        is_excluded = call.place == "private" and not Networks(self._config.gossip_lan).allows(call.source)
-        candidate = Candidate(
-            role=call.role,
-            place="elsewhere" if is_excluded else call.place,
-            proves_key=is_proved(call.key_proof, "join", call.csr_der),
-            is_named=is_proved(call.voucher, "named", pin.encode()),
-            is_approved=any(
-                (one.node, one.role, one.pin) == (call.node, call.role, pin) and now_s < one.expires_at_s
-                for one in approvals
-            ),
-            is_revoked=self._was_revoked(call.node, pin),
-        )
-        if (verdict := decide(candidate, self._policy())) is not JoinDecision.ADMITTED:
-            raise self._denial(verdict, call.node, call.role, pin)
+    async def _require_entry(self, call: JoinCall, pin: str) -> AdmissionEntry | None:
+        """Return the entry that admits a host without a certificate, or None in an open cluster. Raises Refused."""
+        invalid_token = None
+        if call.token_id:
+            try:
+                return self._tokens.require(call, pin)
+            except Refused as error:  # a member's usual command still has the token that it has used up
+                invalid_token = error
+        try:
+            entry = self._admissions.require_entry(call, pin, fills_vacancy=await self._fills_vacancy(call))
+        except Refused as error:
+            raise invalid_token or error from None
+        if invalid_token and entry is None:
+            raise invalid_token
         namesakes = [member for member in self._members() if name_conflict((member,), call.node, pin)]
         # An agent that has lost its data cannot gossip yet, so its former self seems alive for some seconds.
         rivals = [*filter(is_linked, namesakes), *await self._responding(namesakes)] if namesakes else []
-        if rival := name_conflict(namesakes if self._is_required() else rivals, call.node, pin):
+        if rival := name_conflict(namesakes if self._admissions.is_required else rivals, call.node, pin):
             raise Refused(rival, code=Code.ALREADY_EXISTS)
-
-    def _denial(self, verdict: JoinDecision, node: str, role: AgentRole, pin: str) -> Refused:
-        command = f"create one with `mesh join-token create -role {role}` on a cluster member"
-        state, policy = self._store.agent_tls, self._policy()
-        lacks_key = "the agent lacks this cluster's gossip key; set `encrypt`, or use -join-token"
-        if verdict is JoinDecision.NEEDS_APPROVAL:
-            text = f"{node} waits for an approval. On a server, run: {approval_command(node, role, pin)}"
-            return Refused(
-                f"{lacks_key}. Until then, {text}" if policy.key_source == "operator" else text,
-                code=Code.NEEDS_APPROVAL,
-            )
-        if verdict is JoinDecision.REVOKED:
-            return Refused(f"{node} was revoked: it can rejoin only with a join token; {command}")
-        if verdict is JoinDecision.NEEDS_KEY:
-            return Refused(f"{lacks_key}: {command}", code=Code.NEEDS_TOKEN)
-        text = (
-            f"this cluster requires a join token for new {role if role in policy.token_roles else 'agent'}s; {command}"
-        )
-        if role == "client" and state.clients_by_token:  # a revoked host has the key, and can change its name
-            text += ". To admit them with the gossip key, run `mesh tls require -clients-by-token=false`"
-        return Refused(text, code=Code.NEEDS_TOKEN)
+        return entry
 
     def _renewal_problem(self, call: JoinCall, csr: x509.CertificateSigningRequest, state: AgentTls) -> str:
         """Return why a certificate renewal is denied, or "" if it is allowed.
@@ -505,19 +447,17 @@ class AgentAuthority:
 
     def require_datacenter_token(self, call: FederateCall) -> None:
         """Raise Refused unless the call has a valid join token for its datacenter."""
-        state, wanted = self._store.agent_tls, _as_join(call)
-        token = next((one for one in state.join_tokens if one.token_id == call.token_id), None)
-        is_genuine = token is not None and hmac.compare_digest(token.secret_hash, secret_hash(call.secret))
-        if not is_datacenter_name(call.datacenter) or (token and is_genuine and token.node != wanted.node):
+        token, wanted = self._tokens.find(call.token_id, call.secret), _as_join(call)
+        if not is_datacenter_name(call.datacenter) or (token and token.node != wanted.node):
             name = call.datacenter[:64]
             raise Refused(f"the token is not for {name}; create one with `mesh join-token create -secondary {name}`")
-        self._join_token(state, wanted, call.cluster_id)
+        self._tokens.require(wanted, call.cluster_id)
 
     async def admit_datacenter(self, call: FederateCall) -> None:
         """Use up the join token, and trust the datacenter's agent CA. Raises Refused if either is invalid."""
         self.require_datacenter_token(call)
         _require_certificates(call.datacenter, call.roots)
-        await self._spend(_as_join(call), call.cluster_id)
+        await self._tokens.spend(_as_join(call), call.cluster_id)
         await self.vouch(call.datacenter, call.roots)
 
     async def vouch(self, datacenter: str, roots: tuple[str, ...]) -> None:
@@ -580,79 +520,29 @@ class AgentAuthority:
             proof=proof(keys[0], "meet", encode(roots)) if keys else b"",
         )
 
-    def _join_token(self, state: AgentTls, call: JoinCall | JoinCheckCall, pin: str) -> JoinToken:
-        """Return the stored join token that the joining agent has presented.
-
-        Raises Refused if the token is unknown, has expired, or is for another role or node name.
-        """
-        token = next((one for one in state.join_tokens if one.token_id == call.token_id), None)
-        is_usable = token is not None and (token.uses_left > 0 or self._is_repeated(state, token, call.node, pin))
-        if token is None or not is_usable or not hmac.compare_digest(token.secret_hash, secret_hash(call.secret)):
-            raise Refused("this cluster has no such join token: it is revoked, used up, or from another cluster")
-        if self._runtime.unix_time_s() >= token.expires_at_s:
-            raise Refused(f"join token {token.token_id} has expired; create a new one with `mesh join-token create`")
-        if token.role != call.role:
-            raise Refused(f"join token {token.token_id} is for a {token.role}, and this agent is a {call.role}")
-        if not fnmatchcase(call.node, token.node):
-            raise Refused(f"join token {token.token_id} is for nodes named {token.node}, not {call.node}")
-        return token
-
-    def _is_repeated(self, state: AgentTls, token: JoinToken, node: str, pin: str) -> bool:
-        """Return whether this node has just used the token with the same key, and has not been revoked since."""
-        until_s = max((use.expires_at_s for use in token.recent if (use.node, use.pin) == (node, pin)), default=0.0)
-        revoked_at_s = max((at_s for name, at_s in state.revoked.items() if fold(name) == fold(node)), default=0.0)
-        return self._runtime.unix_time_s() < until_s and revoked_at_s < until_s - REPEAT_S
-
-    async def _spend(self, call: JoinCall, pin: str) -> None:
-        """Reduce the join token's remaining uses by one, through the Raft log so that all servers agree on the count.
-
-        A repeated request, whose first response was lost, is free. Raises Refused if the token is no longer valid.
-        """
-        now_s = self._runtime.unix_time_s()
-
-        def spent(state: AgentTls) -> AgentTls:
-            token = self._join_token(state, call, pin)
-            if self._is_repeated(state, token, call.node, pin):
-                return state
-            uses = (*token.recent, AgentKey(call.node, pin, now_s + REPEAT_S))
-            names = tuple(dict.fromkeys((*token.admitted, fold(call.node))))
-            is_many = ANY_NODE in names or len(names) > ADMITTED_MAX
-            used = replace(
-                token,
-                uses_left=token.uses_left - 1,
-                recent=uses[-RECENT_USES_MAX:],
-                admitted=(ANY_NODE,) if is_many else names,
-                used_at_s=now_s,
-            )
-            rest = [one for one in state.join_tokens if one is not token]
-            return replace(state, join_tokens=_unexpired_tokens([*rest, used], now_s))
-
-        await self.change(spent)
-        _LOG.info(
-            "node %s is joining the cluster as a %s, using the join token with ID %s",
-            call.node,
-            call.role,
-            call.token_id,
-        )
-
     # -- operator actions
 
     async def operate(self, action: AgentTlsAction) -> AgentTlsReport:
         """Run an operator's action on the agent CA, such as revoking a certificate, and return the agent TLS status.
 
-        Raises Refused if the action is not possible, and NotFound if a join token to revoke does not exist.
+        Raises Refused if the action is not possible, and NotFound if an entry to end does not exist.
         """
-        token = ""
         match action:
             case ShowAgentTls():
                 pass
+            case ListAdmissions():
+                return replace(self.report(), admissions=self._admissions.in_effect(action.usable_by))
+            case AddAdmission():
+                await self._admissions.add(action)
+            case EndAdmission():
+                await self._admissions.end(action.entry_id, is_leaving=action.is_leaving)
             case ApproveHost():
-                await self._approve(action)
+                await self._admissions.approve(action)
             case RequireTls():
                 await self._require(action)
             case RevokeAgent(node=node, compromised=compromised):
                 is_repeated = is_revoked(self._store, node) and fold(node) in self._store.agent_tls.compromised
-                await self._revoke(node, keeps_admission=action.keeps_admission)
+                await self._revoke(node, is_compromised=compromised and not is_repeated)
                 if compromised and not is_repeated:  # a revoked node has nothing from a later key
                     await self._mark_compromised(node)
             case RotateAuthority(forget):
@@ -660,21 +550,17 @@ class AgentAuthority:
             case RenewServicesRoot():
                 await self._renew_services(action)
             case CreateJoinToken():
-                token = await self._create_token(action)
+                return await self._create_token(action)
             case RevokeJoinToken(token_id):
-                if all(one.token_id != token_id for one in self._store.agent_tls.join_tokens):
+                if (token := self._store.admissions.get(token_id)) is None or token.kind != "token":
                     raise NotFound(f"there is no join token {token_id!r}; `mesh join-token list` shows them")
-                await self.change(
-                    lambda state: replace(
-                        state, join_tokens=tuple(one for one in state.join_tokens if one.token_id != token_id)
-                    )
-                )
+                await self._admissions.end(token_id)
             case _:
                 assert_never(action)
-        return self.report(token)
+        return self.report()
 
-    async def _revoke(self, node: str, *, keeps_admission: bool) -> None:
-        """Revoke a node's certificates and join token, and delete its catalog rows and ACL tokens. It is repeatable."""
+    async def _revoke(self, node: str, *, is_compromised: bool) -> None:
+        """Revoke a node's certificates and admission, and delete its catalog rows and ACL tokens. It is repeatable."""
         if fold(node) == fold(self._node):
             raise Refused(f"{node} is the leader; run `mesh operator raft transfer-leader` first")
         spellings = [one.name for one in self._members() if fold(one.name) == fold(node)]
@@ -683,14 +569,12 @@ class AgentAuthority:
         revoked = dict.fromkeys((node, *spellings), self._runtime.unix_time_s())
 
         def changed(state: AgentTls) -> AgentTls:
-            kept = tuple(one for one in state.join_tokens if keeps_admission or not _has_admitted(one, node))
             if not state.admissions_since_s:
                 state = replace(state, admissions_since_s=revoked[node])
-            approvals = tuple(one for one in state.admission.approvals if fold(one.node) != fold(node))
-            admission = replace(state.admission, approvals=approvals, open_until_s=0.0)  # the host can change its name
-            return replace(state, revoked=state.revoked | revoked, join_tokens=kept, admission=admission)
+            return replace(state, revoked=state.revoked | revoked)
 
         await self.change(changed)
+        await self._admissions.end_host(node, is_compromised=is_compromised)
         _LOG.warning("the certificates of %s are revoked", node)
         if spellings and fold(node) in self._store.catalog.nodes:  # a node without an agent needs node:write
             await self._apply(Deregister(node))
@@ -703,26 +587,21 @@ class AgentAuthority:
         if (root := self._store.signing_root()) is None:
             return
         exposed = {fold(node): root.signing_key_id}
-        digest = {fold(node): _gossip_digest(keys[0])} if (keys := self._keys()) else {}
+        digest = {fold(node): gossip_digest(keys[0])} if (keys := self._admissions.keys()) else {}
         await self.change(
             lambda state: replace(
                 state, compromised=state.compromised | exposed, gossip_digests=state.gossip_digests | digest
             )
         )
 
-    def report(self, token: str = "") -> AgentTlsReport:
-        """Return the status of TLS between agents: the settings, members, join tokens and revocations.
-
-        `token` is the text of a join token that was just created and is returned with the status, or "".
-        """
+    def report(self) -> AgentTlsReport:
+        """Return the status of TLS between agents: the settings, members, join tokens and revocations."""
         state, signing = self._store.agent_tls, self._store.signing_root()
         active = {signing.signing_key_id} if signing else set()
         old = {root.signing_key_id for root in self._store.roots.rows} - active
-        digests = set(map(_gossip_digest, self._keys()))
-        created_at_s = (one.created_at_s for one in state.join_tokens if f".{one.token_id}." in token)
-        # A new token is listed even if its TTL has already passed.
-        unexpired = _unexpired_tokens(state.join_tokens, next(created_at_s, self._runtime.unix_time_s()))
+        digests = set(map(gossip_digest, self._admissions.keys()))
         now_s, members = self._runtime.unix_time_s(), tuple(map(_describe_member, self._members()))
+        entries = [entry for entry in self._store.admissions.others.values() if not entry.has_ended(now_s)]
         uncertified = (member.node for member in members if member.status == "alive" and member.speaks != "certified")
         is_due_to_close = state.admission.stage == Stage.OPEN and not (state.required or state.admission.kept_open_by)
         return AgentTlsReport(
@@ -736,28 +615,23 @@ class AgentAuthority:
             knows_gossip_key=tuple(node for node, digest in state.gossip_digests.items() if digest in digests),
             has_authority=bool(state.roots),
             required=state.is_closed or self._port.given.verify_incoming,
-            admits_by_address=not self._is_required(),
+            admits_by_address=not self._admissions.is_required,
             has_generated_key=bool(state.admission.gossip_key),
             waiting=self._waiting.current(trio.current_time()),
-            approvals=self._unused_approvals(now_s),
+            approvals=self._unused_approvals([entry for entry in entries if entry.pin]),
             members_to_upgrade=members_to_upgrade(self._store, self._members()) if is_due_to_close else (),
             servers_by_token=state.servers_by_token,
             clients_by_token=state.clients_by_token,
             host_tokens=state.host_tokens,
             gossip_encrypted=state.admission.stage == Stage.CLOSED
             if state.admission.gossip_key
-            else bool(self._keys()),
+            else bool(self._admissions.keys()),
             members=(*members, *map(self._remote_member, self._others())),
-            tokens=tuple(_without_secret(token) for token in unexpired if token.uses_left),
-            revoked={node: at_s for node, at_s in state.revoked.items() if not self._has_rejoined(node, at_s)},
+            tokens=tuple(_without_secret(entry) for entry in entries if entry.uses_left),
+            revoked=revoked_names(self._store),
             datacenters=tuple(sorted(state.datacenters)),
-            token=token,
             roots=trust_of(self._store, self._runtime.unix_time_s()).roots,
         )
-
-    def _has_rejoined(self, node: str, revoked_at_s: float) -> bool:
-        key = self._store.agent_keys.rows.get(fold(node))
-        return key is not None and key.expires_at_s > revoked_at_s + agents.LEAF_LIFE_S
 
     def _remote_member(self, server: ServerMember) -> AgentTlsMember:
         known = self._store.agent_tls.datacenters.get(server.datacenter)
@@ -785,6 +659,9 @@ class AgentAuthority:
                 host_tokens=state.host_tokens if action.host_tokens is None else action.host_tokens,
             )
         )
+        lifted: dict[AgentRole, bool | None] = {"server": servers, "client": clients}
+        keys = [AdmissionEntry(kind="key", role=role) for role, needs_token in lifted.items() if needs_token is False]
+        await self._admissions.change(lambda: (keys, ()))
         if action.host_tokens is False:
             await self._apply(AclDelete("token", tuple(token.accessor for token, _ in host_tokens(self._store.acl))))
         _LOG.warning("agents without a certificate are %s from now on", "refused" if action.required else "allowed")
@@ -852,58 +729,19 @@ class AgentAuthority:
             and not is_revoked(self._store, one.node)
         }
 
-    async def _approve(self, action: ApproveHost) -> None:
-        now_s = self._runtime.unix_time_s()
-        candidate = Candidate(role=action.role, is_approved=True, is_revoked=self._was_revoked(action.node, action.pin))
-        if (verdict := decide(candidate, self._policy())) is not JoinDecision.ADMITTED:
-            raise self._denial(verdict, action.node, action.role, action.pin)
-        approval = Approval(node=action.node, role=action.role, pin=action.pin, expires_at_s=now_s + APPROVAL_S)
-
-        def added(state: AgentTls) -> AgentTls:
-            kept = [one for one in state.admission.approvals if now_s < one.expires_at_s and one.pin != action.pin]
-            return replace(state, admission=replace(state.admission, approvals=(*kept[1 - TOKENS_MAX :], approval)))
-
-        await self.change(added)
-        waiting = {(host.node, host.role, host.pin) for host in self._waiting.current(trio.current_time())}
-        if (action.node, action.role, action.pin) in waiting:
-            self._waiting.remove(action.pin)
-        _LOG.info("node %s is approved as a %s, with the key %s", action.node, action.role, action.pin)
-
-    def _unused_approvals(self, now_s: float) -> tuple[Approval, ...]:
-        valid = [one for one in self._store.agent_tls.admission.approvals if now_s < one.expires_at_s]
+    def _unused_approvals(self, valid: Sequence[AdmissionEntry]) -> tuple[Approval, ...]:
         keys = (self._store.agent_keys.rows.get(fold(approval.node)) for approval in valid)
         joined = {key.pin for key in keys if key}
         if valid:  # a founding server signs its own certificate, so no key is stored for it
             joined.update(member.tags.get(PIN_TAG, "") for member in self._members())
-        return tuple(approval for approval in valid if approval.pin not in joined)
+        return tuple(msgspec.convert(one, Approval, from_attributes=True) for one in valid if one.pin not in joined)
 
-    async def _create_token(self, action: CreateJoinToken) -> str:
-        now_s = self._runtime.unix_time_s()
-        token_id, secret = self._runtime.new_uuid()[:8], self._runtime.new_uuid().replace("-", "")
-        token = JoinToken(
-            token_id=token_id,
-            role=action.role,
-            secret_hash=secret_hash(secret),
-            created_at_s=now_s,
-            expires_at_s=now_s + action.ttl_s,
-            uses_left=action.uses,
-            node=action.node,
-            replaces=action.replaces,
-            services=checked_names(action.services, patterns=True),
-        )
-
-        def added(state: AgentTls) -> AgentTls:
-            living = _unexpired_tokens(state.join_tokens, now_s)
-            if not state.roots:
-                raise Refused("the agents have no certificate authority yet; `mesh tls status` shows why")
-            if sum(one.uses_left > 0 for one in living) >= TOKENS_MAX:
-                raise Refused(f"there are {TOKENS_MAX} join tokens already; revoke some with `mesh join-token revoke`")
-            return replace(state, join_tokens=(*living, token))
-
-        await self.change(added)
+    async def _create_token(self, action: CreateJoinToken) -> AgentTlsReport:
+        token, secret = await self._tokens.create(action)
         pin = agents.pin_of(agents.load_pem(self._store.agent_tls.roots[0].certificate_pem))
-        external = () if action.is_internal or action.role == "server" else self._external_addresses()
-        return f"mesh1.{action.role}.{pin}.{token_id}.{secret}@{','.join(external or self._server_addresses())}"
+        external = () if action.is_internal or action.role == "server" else self._admissions.external_addresses()
+        text = f"mesh1.{action.role}.{pin}.{token.token_id}.{secret}@{','.join(external or self._server_addresses())}"
+        return replace(self.report(), token=text, tokens=(_without_secret(token),))
 
 
 def _as_join(call: FederateCall) -> JoinCall:
@@ -928,44 +766,8 @@ def _untrusted_error(datacenter: str) -> Refused:
     )
 
 
-def secret_hash(secret: str) -> str:
-    """Return the SHA-256 hash under which a join token's secret is stored.
-
-    A slow password hash is unnecessary, because the secret has 122 random bits.
-    """
-    return hashlib.sha256(secret.encode()).hexdigest()
-
-
-def _unexpired_tokens(tokens: Sequence[JoinToken], now_s: float) -> tuple[JoinToken, ...]:
-    """Return the join tokens that can still be used or repeated, without the uses that are too old for that."""
-    current = (replace(one, recent=tuple(use for use in one.recent if now_s < use.expires_at_s)) for one in tokens)
-    return tuple(one for one in current if now_s < one.expires_at_s and (one.uses_left or one.recent))
-
-
-def _gossip_digest(key: bytes) -> str:
-    return proof(key, "compromised", b"").hex()
-
-
-def _has_admitted(token: JoinToken, node: str) -> bool:
-    """Return whether the node has used the token, or may have."""
-    if ANY_NODE in token.admitted:
-        return fnmatchcase(fold(node), fold(token.node))
-    return fold(node) in (*token.admitted, *(fold(use.node) for use in token.recent))
-
-
-def _without_secret(token: JoinToken) -> JoinTokenInfo:
-    return JoinTokenInfo(
-        token.token_id,
-        token.role,
-        token.expires_at_s,
-        token.uses_left,
-        token.node,
-        token.replaces,
-        created_at_s=token.created_at_s,
-        used_at_s=token.used_at_s,
-        admitted=token.admitted,
-        services=token.services,
-    )
+def _without_secret(token: AdmissionEntry) -> JoinTokenInfo:
+    return msgspec.convert(token, JoinTokenInfo, from_attributes=True)
 
 
 def _describe_member(member: Member) -> AgentTlsMember:

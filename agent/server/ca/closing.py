@@ -15,13 +15,15 @@ from msgspec.structs import replace
 
 from agent.cluster.gossip.servers import CERTIFIED, PIN_TAG, SERVER_ROLE, STAGE_TAG, TLS_TAG, agent_level
 from agent.common.config import AgentConfig
+from agent.server.ca.admission_list import AdmissionList
 from agent.system.tasks.ticks import tick_after
 from mesh.agent_levels import PREVIOUS
 from mesh.errors import MeshError
 from mesh.gossip.events import GossipEvent
 from mesh.gossip.members import Member
 from mesh.model.check import SERF_HEALTH_ID
-from mesh.model.security.agent_tls import APPROVAL_S, Admission, AgentTls, Approval, Stage
+from mesh.model.security.admissions import AdmissionEntry
+from mesh.model.security.agent_tls import APPROVAL_S, Admission, AgentTls, Stage
 from mesh.names import fold
 from mesh.state.store import Store
 
@@ -55,7 +57,7 @@ class Closing:
         *,
         change: Callable[[Callable[[AgentTls], AgentTls]], Awaitable[None]],
         members: Callable[[], Sequence[Member]],
-        keys: Callable[[], Sequence[bytes]],
+        admissions: AdmissionList,
         is_waiting: Callable[[str], bool],
         unix_time_s: Callable[[], float],
     ) -> None:
@@ -63,7 +65,8 @@ class Closing:
         self._config = config
         self._change = change
         self._members = members
-        self._keys = keys
+        self._admissions = admissions
+        self._keys = admissions.keys
         self._is_waiting = is_waiting
         self._unix_time_s = unix_time_s
         self._members_changed = trio.Event()
@@ -94,6 +97,7 @@ class Closing:
             if state.admission.kept_open_by or members_to_upgrade(self._store, self._members()):
                 await self._wait()
             else:
+                await self._admissions.change(lambda: ([] if self._keys() else [*self._kept_members()], ()))
                 await self._update(self._begin)
         while (stage := self._store.agent_tls.admission.stage) < Stage.CLOSED:
             await self._wait_for_members(stage)
@@ -105,26 +109,22 @@ class Closing:
         await self._change(lambda state: replace(state, admission=change(state.admission)))
 
     def _begin(self, admission: Admission) -> Admission:
-        if self._keys():  # the operator's key admits all members
-            return replace(admission, stage=Stage.ADMITTING.value)
-        is_new = self._unix_time_s() < admission.open_until_s
-        return replace(
-            admission,
-            stage=Stage.ADMITTING.value,
-            gossip_key=b"" if self._config.disable_keyring_file else secrets.token_bytes(KEY_BYTES),
-            approvals=(*admission.approvals, *self._kept_members(only_servers=is_new)),
-        )
+        has_no_key = not (self._keys() or self._config.disable_keyring_file)  # the operator's key admits all members
+        key = secrets.token_bytes(KEY_BYTES) if has_no_key else b""
+        return replace(admission, stage=Stage.ADMITTING.value, gossip_key=key)
 
-    def _kept_members(self, *, only_servers: bool) -> Iterable[Approval]:
+    def _kept_members(self) -> Iterable[AdmissionEntry]:
         """Approve the members that have no certificate yet, such as the servers that `bootstrap_expect` awaited."""
+        only_servers = self._admissions.is_first_hour
         for member in self._members():
             is_server = member.tags.get("role") == SERVER_ROLE
             lacks_certificate = member.status == "alive" and member.tags.get(TLS_TAG) != CERTIFIED
-            if lacks_certificate and (is_server or not only_servers):
-                yield Approval(
+            if lacks_certificate and PIN_TAG in member.tags and (is_server or not only_servers):
+                yield AdmissionEntry(
+                    kind="host",
                     node=member.name,
                     role="server" if is_server else "client",
-                    pin=member.tags.get(PIN_TAG, ""),
+                    pin=member.tags[PIN_TAG],
                     expires_at_s=self._unix_time_s() + APPROVAL_S,
                 )
 

@@ -65,6 +65,16 @@ def is_revoked(store: Store, node: str, pin: str | None = None) -> bool:
     return key.expires_at_s <= revoked_at_s + LEAF_LIFE_S
 
 
+def revoked_names(store: Store) -> dict[str, float]:
+    """Return the time of each revocation whose node has not been certified again."""
+    keys = store.agent_keys.rows
+    return {
+        node: at_s
+        for node, at_s in store.agent_tls.revoked.items()
+        if fold(node) not in keys or is_revoked(store, node)
+    }
+
+
 def require_name_holder(store: Store, caller: Caller) -> None:
     """Raise Refused if the caller is a client agent whose node name another machine has taken over."""
     if caller.pin and store.agent_keys.is_displaced(caller.node, caller.pin):

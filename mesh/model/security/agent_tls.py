@@ -41,7 +41,7 @@ class AgentKey(msgspec.Struct, frozen=True):
 
 
 class JoinToken(msgspec.Struct, frozen=True):
-    """A token that lets a new machine join the cluster. Only the hex SHA-256 of its secret is stored."""
+    """A join token as earlier format levels store it. `AdmissionEntry` describes the fields."""
 
     token_id: str
     role: AgentRole
@@ -49,13 +49,12 @@ class JoinToken(msgspec.Struct, frozen=True):
     created_at_s: float
     expires_at_s: float
     uses_left: int
-    node: str = "*"  # a shell pattern for the node names that may use the token
-    replaces: bool = False  # the machine may take a name that is in use, with the services registered under it
-    # The latest uses, each until it may no longer be repeated. They keep a token in the state after its last use.
+    node: str = "*"
+    replaces: bool = False
     recent: tuple[AgentKey, ...] = ()
-    admitted: tuple[str, ...] = ()  # the folded names of the nodes that used it, or ("*",) if they are too many
-    used_at_s: float = 0.0  # the latest use
-    services: tuple[str, ...] = ()  # the names and patterns that it grants to each host (see `mesh.acl.owners`)
+    admitted: tuple[str, ...] = ()
+    used_at_s: float = 0.0
+    services: tuple[str, ...] = ()
 
 
 class OtherDatacenter(msgspec.Struct, frozen=True):
@@ -93,7 +92,7 @@ class Stage(IntEnum):
 
 
 class Approval(msgspec.Struct, frozen=True, kw_only=True):
-    """The permission for one public key, whose fingerprint is `pin`, to join under one name and role."""
+    """An approved host as earlier format levels store it."""
 
     node: str
     role: AgentRole
@@ -102,7 +101,7 @@ class Approval(msgspec.Struct, frozen=True, kw_only=True):
 
 
 class Admission(msgspec.Struct, frozen=True, kw_only=True):
-    """The state by which hosts join with a seed address (`mesh.ca.admission`)."""
+    """The progress of closing a cluster to hosts that are not admitted."""
 
     stage: int = 0  # a `Stage`
     open_until_s: float = 0.0  # the end of the first hour
@@ -117,7 +116,8 @@ class Admission(msgspec.Struct, frozen=True, kw_only=True):
 class AgentTls(msgspec.Struct, frozen=True):
     """The complete state of the CA that issues the agents' certificates.
 
-    The first of `roots` is the active root. `roots` is empty until the CA is created.
+    The first of `roots` is the active root. `roots` is empty until the CA is created. The join tokens, the approvals
+    and the first hour move to the admission list at its first change (`mesh.state.tables.admissions`).
     """
 
     roots: tuple[AgentRoot, ...] = ()
@@ -165,8 +165,7 @@ class AgentTrust(msgspec.Struct, frozen=True):
     host_tokens: bool = False
     admissions_since_s: float = 0.0
     admits_by_address: bool = False  # the operator does not require certificates, although the cluster may
-    stage: int = 0  # this and the next field are those of `Admission`
-    open_until_s: float = 0.0
+    stage: int = 0  # a `Stage`
     has_generated_key: bool = False
 
     @property

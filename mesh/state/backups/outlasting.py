@@ -63,6 +63,7 @@ def carry_over(backup: Store, current: Store, command: RestoreEnd, index: int) -
 
 def _keep_hosts(backup: Store, current: Store, index: int, *, is_own: bool) -> None:
     backup.agent_tls, backup.agent_keys = current.agent_tls, current.agent_keys
+    backup.admission_table = current.admission_table
     if not is_own:
         backup.catalog.virtual_ips.skip_unknown()
     backup.keep_replicas(current.replicas, index)

@@ -17,6 +17,7 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec.structs import replace
 
+from mesh.model.security.admissions import AdmissionEntry
 from mesh.model.security.agent_tls import AgentKey, AgentTls
 from mesh.state.snapshot import frames
 from mesh.state.snapshot_sections import SealedRows
@@ -29,6 +30,7 @@ class Membership(msgspec.Struct, frozen=True, kw_only=True):
 
     agent_tls: AgentTls
     agent_keys: tuple[AgentKey, ...] = ()
+    admissions: tuple[AdmissionEntry, ...] | None = None  # None if `agent_tls` still determines them
     lan_keys: tuple[bytes, ...]
     wan_keys: tuple[bytes, ...] = ()
     clients: dict[str, str] = {}  # gossip addresses by name

@@ -321,7 +321,7 @@ async def test_a_joining_machine_keeps_its_token_from_a_client_that_poses_as_a_s
             await joined_by_token(AgentConfig(node_name="new", join_token=made.token), Runtime())
         assert joining.cancelled_caught
         assert "certificate of c9, which is not a server" in caplog.text
-        assert [token.uses_left for token in server.cluster.store.agent_tls.join_tokens] == [1]
+        assert [token.uses_left for token in server.cluster.store.admissions.all() if token.kind == "token"] == [1]
 
 
 @pytest.mark.parametrize("has_certificate", [False, True])

@@ -23,7 +23,7 @@ from agent.common.rpc.calls import (
     TrustCall,
 )
 from agent.common.rpc.server import RpcServer
-from agent.server.ca.agent_authority import REPEAT_S
+from agent.server.ca.join_tokens import REPEAT_S
 from agent.system.runtime import Runtime
 from mesh.ca import agents
 from mesh.errors import ConfigError, Refused
@@ -46,7 +46,7 @@ async def token_of(server, role="client", **limits) -> str:
 
 
 def uses_left(server) -> int:
-    return sum(token.uses_left for token in server.cluster.store.agent_tls.join_tokens)
+    return sum(token.uses_left for token in server.cluster.store.admissions.all())
 
 
 def machine(token: str, name="new", **changes) -> AgentConfig:
@@ -294,17 +294,17 @@ async def test_a_join_check_rejects_what_would_not_work_and_leaves_the_token_unu
 
 @pytest.mark.slow
 @pytest.mark.parametrize("is_recorded", [True, False])
-async def test_revoking_a_host_revokes_the_token_that_admitted_it(is_recorded, monkeypatch):
-    monkeypatch.setattr("agent.server.ca.agent_authority.ADMITTED_MAX", 256 if is_recorded else 0)
+async def test_only_a_compromised_host_takes_the_token_that_admitted_it_along(is_recorded, monkeypatch):
+    monkeypatch.setattr("agent.server.ca.admission_list.ADMITTED_MAX", 256 if is_recorded else 0)
     async with world(expect=1) as cluster:
         server = await closed(cluster)
         used, other = await token_of(server, uses=9, ttl_s=9000.0), await token_of(server, ttl_s=9000.0)
         await join(machine(used, "Stolen"))
         cluster.clock_shifts_s["s1"] = 2 * REPEAT_S
         await join(machine(used, "retired"))
-        await server.backend.ask(AgentTlsCall(RevokeAgent(node="retired", keeps_admission=True)))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="retired")))
         assert uses_left(server) == 8
-        await server.backend.ask(AgentTlsCall(RevokeAgent(node="stolen")))
+        await server.backend.ask(AgentTlsCall(RevokeAgent(node="stolen", compromised=True)))
         with pytest.raises(ConfigError, match="no such join token"):
             await join(machine(used, "renamed"))
         await join(machine(other, "next"))

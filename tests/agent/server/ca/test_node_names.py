@@ -53,7 +53,7 @@ async def test_the_name_of_a_member_is_rejected_and_the_token_is_not_spent(name)
         server = await secure(cluster)
         with pytest.raises(Refused, match=f"is in use.*mesh force-leave {name}"):
             await server.backend.ask(await join_call(server, name))
-        assert [token.uses_left for token in server.cluster.store.agent_tls.join_tokens] == [1]
+        assert [token.uses_left for token in server.cluster.store.admissions.all() if token.kind == "token"] == [1]
         assert await host.write(KvSet("k"))
 
 
