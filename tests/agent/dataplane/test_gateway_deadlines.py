@@ -51,6 +51,19 @@ async def test_a_connection_that_never_selects_a_chain_is_closed(autojump_clock,
     assert world.tables.open_connections == 0
 
 
+@pytest.mark.parametrize(("timeout_s", "is_announced"), [(300.0, False), (301.0, True)])
+async def test_a_timeout_above_the_idle_timeout_is_announced_to_the_next_proxy(
+    autojump_clock, gateway_of, timeout_s, is_announced
+):
+    world = gateway_of()
+    world.tables.apply(world.edge.config(world.edge.chain(targets=(world.edge.target(request_timeout_s=timeout_s),))))
+    client = await world.connect(world.edge.port)
+    await client.send_all(b"GET / HTTP/1.1\r\nHost: shop.example\r\n\r\n")
+    head = await (await world.app()).receive_some()
+
+    assert (b"x-envoy-expected-rq-timeout-ms: %d\r\n" % (timeout_s * 1000) in head) == is_announced
+
+
 async def test_a_silent_http_client_is_closed_but_a_slow_first_response_arrives(autojump_clock, gateway_of):
     world = gateway_of()
     world.tables.apply(world.edge.config(world.edge.chain(targets=(world.edge.target(request_timeout_s=0.0),))))
