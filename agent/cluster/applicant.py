@@ -7,7 +7,8 @@
 If the member began the join, it sends a second greeting with a voucher for the new host's public key.
 
 An agent belongs to the cluster whose CA it trusts. It gives that trust up only in `_contact`: for servers that have
-replaced its own on the same machine, or for an operator's `mesh join ADDRESS`.
+replaced its own on the same machine, or for an operator's `mesh join ADDRESS`. A join token moves it at its start
+(`agent.cluster.joining`).
 
 `mesh.ca.admission` decides whom a cluster admits, and `agent.server.ca.closing` closes it to all others.
 """
@@ -344,8 +345,11 @@ class Applicant:
     def _other_cluster_problem(self, server: Address) -> Caused:
         if self._config.server:
             step = "if this server is to join it, stop it, move its data directory elsewhere, and start it again"
-        elif self._port.trust.needs_tokens or self._port.given.shown:
+        elif self._port.given.shown:
             step = f"to move this host there, {JOIN_TOKEN_ADVICE}"
+        elif self._port.trust.needs_tokens:
+            create = f"`mesh join-token create -replace -node {self._config.node_name}`"
+            step = f"to move this host there with its services, restart its agent with the -join-token of {create}"
         else:
             step = f"to move this agent there, run `mesh join {server[0]}`"
         text = f"the server at {server[0]} belongs to another cluster than this agent, as after a rebuild"

@@ -6,9 +6,12 @@ certificate from that CA.
 
 import logging
 import re
+from collections.abc import Iterable
+from contextlib import suppress
 from pathlib import Path
 from typing import NamedTuple
 
+import trio
 from msgspec.structs import replace
 
 from agent.cluster.ca.agent_certificate import SavedIdentity, first_shown, load_identity, save_identity
@@ -30,6 +33,7 @@ from mesh.model.security.agent_tls import AgentRole, AgentTrust
 _LOG = logging.getLogger("mesh.agent")
 
 RETRY_S_MIN, RETRY_S_MAX = 0.5, 10.0
+MOVE_S = 15.0  # the longest that the join token of another cluster delays a member's start
 _TOKEN = re.compile(
     r"mesh1\.(?P<role>client|server)\.(?P<pin>[\w-]{22})\.(?P<id>[0-9a-f]{8})\.(?P<secret>[0-9a-f]{32})"
     r"@(?P<addresses>\S+)",
@@ -67,10 +71,13 @@ def parse_join_token(text: str) -> JoinText:
 async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
     """Join the cluster with the configured join token, and return `config` with the gossip key and addresses added.
 
-    The token is used only if the agent has no certificate yet. After a restart, the gossip key and addresses are read
-    from disk instead. Retries until a server responds, and raises ConfigError if the server rejects the agent.
+    The token is used only if the agent has no certificate from that cluster yet. After a restart, the gossip key and
+    addresses are read from disk instead. A new agent retries until a server responds, and raises ConfigError if the
+    server rejects it.
     """
     saved = load_identity(config.identity_folder)
+    if saved.chain_pem and config.join_token and not config.server and (moved := await _move(config, runtime, saved)):
+        return moved
     if saved.chain_pem and saved.is_linked:
         if config.use_gossip:
             raise ConfigError("use_gossip: this agent joined without gossip and has no gossip key; remove the setting")
@@ -90,23 +97,52 @@ async def joined_by_token(config: AgentConfig, runtime: Runtime) -> AgentConfig:
         return _as_member(config, saved, saved.seeds or guessed)
     backoff = Backoff(RETRY_S_MIN, RETRY_S_MAX, runtime.random_source("join-token"))
     others: tuple[Address, ...] = ()
-    while True:
-        for server in dict.fromkeys((*token.servers, *others)):
-            try:
-                response = await _join(config, runtime, token, saved, server)
-                if seeds := _link_seeds(config, token, server, response):
-                    return _apply_link_response(config, saved, replace(response, seeds=seeds))
-                return _apply_join_response(config, saved, response)
-            except Refused as error:
-                raise ConfigError(f"join_token: the cluster rejected this agent: {error}") from error
-            except MeshError as error:
-                _LOG.warning("joining with the join token through %s failed: %s; retrying", join_address(server), error)
-        others = await configured_servers(config, token)
+    while not (joined := await _join_any(config, runtime, token, saved, (*token.servers, *others))):
+        others = await configured_servers(config, token.servers[0][1])
         await backoff.sleep()
+    return joined
 
 
-async def configured_servers(config: AgentConfig, token: JoinText) -> tuple[Address, ...]:
-    """Return the hosts in `retry_join` with the token's port, for when the token's own servers have been replaced."""
+async def _move(config: AgentConfig, runtime: Runtime, saved: SavedIdentity) -> AgentConfig | None:
+    """Move a client to the cluster of a new join token. It keeps its services, and its own cluster if that fails."""
+    token = parse_join_token(config.join_token)
+    if token.role != "client" or token.token_id == saved.token_id or (folder := config.identity_folder) is None:
+        return None
+    if agents.is_signed_by(agents.load_pem(saved.chain_pem), token.pinned(saved.trust.roots)):
+        with suppress(OSError):  # after a rotation of the CA, the token would look like another cluster's
+            save_identity(folder, replace(saved, token_id=token.token_id))
+        return None
+    problem = "no server of the join token has admitted this agent"
+    try:
+        with trio.move_on_after(MOVE_S):
+            if moved := await _join_any(config, runtime, token, saved, token.servers):
+                return moved
+    except ConfigError as error:
+        problem = str(error)
+    _LOG.error("%s. The agent stays in its former cluster; restart it to try again", problem)
+    return None
+
+
+async def _join_any(
+    config: AgentConfig, runtime: Runtime, token: JoinText, saved: SavedIdentity, servers: Iterable[Address]
+) -> AgentConfig | None:
+    """Try each server once. Raises ConfigError if one rejects the agent."""
+    saved = replace(saved, token_id=token.token_id)
+    for server in dict.fromkeys(servers):
+        try:
+            response = await _join(config, runtime, token, saved, server)
+            if seeds := _link_seeds(config, token, server, response):
+                return _apply_link_response(config, saved, replace(response, seeds=seeds))
+            return _apply_join_response(config, saved, response)
+        except Refused as error:
+            raise ConfigError(f"join_token: the cluster rejected this agent: {error}") from error
+        except MeshError as error:
+            _LOG.warning("joining with the join token through %s failed: %s; retrying", join_address(server), error)
+    return None
+
+
+async def configured_servers(config: AgentConfig, port: int) -> tuple[Address, ...]:
+    """Return the hosts in `retry_join` with the RPC port `port`, as when a token's own servers have been replaced."""
     texts = list(config.retry_join)
     for lookup in config.retry_join_lookups:
         try:
@@ -114,7 +150,7 @@ async def configured_servers(config: AgentConfig, token: JoinText) -> tuple[Addr
         except Unreachable as error:
             _LOG.warning("%s", error)
     addresses = (split_address(text, default_port=config.ports.serf_lan) for text in texts)
-    return tuple((host, token.servers[0][1]) for host, _ in filter(None, addresses))
+    return tuple((host, port) for host, _ in filter(None, addresses))
 
 
 async def _join(
@@ -164,7 +200,9 @@ def _apply_join_response(config: AgentConfig, saved: SavedIdentity, response: Jo
         if not (response.trust.has_generated_key and config.keyring_folder):  # as in `_as_member`
             config = replace(config, gossip_key=response.gossip_keys[0])
     _save(config, saved, response, is_linked=False)
-    return config if config.retry_join else replace(config, retry_join=response.seeds, rejoin_after_leave=True)
+    if config.retry_join and not saved.chain_pem:  # after a move, that names the former servers
+        return config
+    return replace(config, retry_join=(*config.retry_join, *response.seeds), rejoin_after_leave=True)
 
 
 def _link_seeds(config: AgentConfig, token: JoinText, server: Address, response: JoinResponse) -> tuple[str, ...]:
@@ -189,7 +227,7 @@ def _save(config: AgentConfig, saved: SavedIdentity, response: JoinResponse, *, 
     if (folder := config.identity_folder) is not None:
         folder.mkdir(mode=0o700, exist_ok=True)
         identity = SavedIdentity(saved.key_pem, response.certificate_pem, response.trust, seeds=response.seeds)
-        save_identity(folder, replace(identity, is_linked=is_linked))
+        save_identity(folder, replace(identity, is_linked=is_linked, token_id=saved.token_id))
     _LOG.info("this host has joined the cluster; %s", response.notice or "its join token is no longer needed")
 
 

@@ -1,5 +1,6 @@
 """The data directory of a new server that continues a cluster from its backup, after all of its servers were lost."""
 
+import shutil
 from collections.abc import Iterable, Mapping
 from pathlib import Path
 from typing import Final
@@ -8,13 +9,15 @@ from msgspec.structs import replace
 
 from agent.cluster.ca.agent_certificate import SavedIdentity, save_identity
 from agent.cluster.gossip.keyring_file import KeyringFile
+from agent.common.config import AgentConfig, node_id
 from agent.server.backups.snapshot_archive import ArchiveMeta
 from agent.server.ca.agent_authority import trust_of
 from agent.server.leader.catalog import SERVER_SERVICE
 from agent.server.raft.disk import LOG_RESERVE_BYTES
 from agent.server.raft.recovery import note_cluster
 from agent.server.raft.store import SqliteRaftStore
-from agent.system.files import replace_file
+from agent.system.files import replace_file, sync_folder
+from agent.system.net.addresses import join_address
 from agent.system.runtime import Runtime
 from mesh.acl.gateway_tokens import tokens_of_node
 from mesh.acl.host_tokens import tokens_of_host
@@ -66,13 +69,15 @@ def load_state(meta: ArchiveMeta, chunks: Iterable[bytes], now_s: float) -> Stor
 
 
 def write_data_dir(
-    folder: Path, meta: ArchiveMeta, store: Store, membership: Membership, runtime: Runtime, *, node: str, address: str
+    config: AgentConfig, meta: ArchiveMeta, store: Store, membership: Membership, runtime: Runtime
 ) -> None:
-    """Fill the empty `folder` for the only voter, `node` at the RPC address `address`. `store` is from `load_state`.
+    """Fill the data directory of a server without a cluster, as the only voter. `store` is from `load_state`.
 
     The lost servers are revoked, so that clients reject one that returns with its data.
     """
-    node_id, now_s, index = runtime.new_uuid(), runtime.unix_time_s(), store.restored_index
+    folder, node = Path(config.data_dir), config.node_name
+    voter = Server(node_id(config, runtime.new_uuid), join_address((config.advertise_address, config.ports.server)))
+    now_s, index = runtime.unix_time_s(), store.restored_index
     lost = lost_servers(store, membership)
     for name in sorted(lost):
         store.apply(index, Deregister(name), set())
@@ -108,16 +113,16 @@ def write_data_dir(
         admitted_at_s=now_s,
     )
 
-    raft = folder / "raft"
+    raft = folder / "raft.restoring"  # an interrupted restore must leave no cluster behind
+    shutil.rmtree(raft, ignore_errors=True)
     raft.mkdir(mode=0o700)
-    replace_file(folder / "node-id", f"{node_id}\n".encode())
     note_cluster(raft, meta.datacenter, store.cluster_id, store.formats)
     save_identity(raft, SavedIdentity(agents.key_pem(key), chain_pem, trust_of(store, now_s), authority=root))
     log = SqliteRaftStore(raft, LOG_RESERVE_BYTES)
     try:
         log.load()
         log.write(Write(HardState(meta.term), (), ()))
-        log.save_snapshot(SnapshotMeta(index, meta.term, Configuration((Server(node_id, address),))), capture(store)())
+        log.save_snapshot(SnapshotMeta(index, meta.term, Configuration((voter,))), capture(store)())
     finally:
         log.close()
     revoked = set(map(fold, membership.agent_tls.revoked))
@@ -125,6 +130,9 @@ def write_data_dir(
     _write_pool(folder, "local", membership.lan_keys, clients)
     operators_keys = () if membership.agent_tls.admission.gossip_key else membership.lan_keys
     _write_pool(folder, "remote", membership.wan_keys or operators_keys, membership.remote_servers)
+    shutil.rmtree(folder / "raft", ignore_errors=True)  # of a server that has waited for the lost cluster
+    raft.rename(folder / "raft")
+    sync_folder(folder)
 
 
 def _write_pool(folder: Path, pool: str, keys: tuple[bytes, ...], peers: Mapping[str, str]) -> None:

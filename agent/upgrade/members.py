@@ -17,9 +17,10 @@ from agent.common.config import AgentConfig
 from agent.upgrade.change import Change, format_names
 from mesh.agent_levels import PREVIOUS
 from mesh.errors import ProtocolError, Unreachable
+from mesh.gossip.config import GossipConfig
 from mesh.gossip.keyring import NONCE_BYTES, Keyring
 from mesh.gossip.members import STATUS_NUMBERS, Member
-from mesh.gossip.messages import NodeState
+from mesh.gossip.messages import NodeState, NodeStateEntry
 from mesh.gossip.serf_messages import decode_tags
 from mesh.gossip.stream import PushPull, StreamDecoder, encode_stream
 
@@ -91,20 +92,25 @@ async def members_after_join(config: AgentConfig, lan: Sequence[Member], wan: Se
 async def _pool(config: AgentConfig, pool: str, peers: Sequence[tuple[str, int]]) -> TagsByName:
     gossip = config.gossip_lan if pool == "local" else config.gossip_wan
     keys = KeyringFile(config.keyring_folder, pool, config.gossip_key).keys
+    return {node.name: decode_tags(node.meta) for node in await request_nodes(gossip, keys, peers)}
+
+
+async def request_nodes(
+    gossip: GossipConfig, keys: Sequence[bytes], peers: Sequence[tuple[str, int]]
+) -> list[NodeStateEntry]:
+    """Return the members that have not left, as the first of the peers to respond lists them, without joining."""
     keyring = Keyring(keys, partial(os.urandom, NONCE_BYTES)) if keys else None
     streams = GossipStreams(
         lambda: StreamDecoder(keyring=keyring, label=gossip.label, accepts_plain=gossip.accepts_plain)
     )
     nobody = PushPull(join=False, nodes=(), user_state=b"")
     request = encode_stream(nobody, keyring=None if gossip.sends_plain else keyring, label=gossip.label)
-    found: dict[str, Mapping[str, str]] = {}
+    found: list[NodeStateEntry] = []
 
     async def call(address: tuple[str, int]) -> None:
         with suppress(Unreachable, ProtocolError):
             if isinstance(reply := await streams.exchange(address, request, _EXCHANGE_TIMEOUT_S), PushPull):
-                found.update(
-                    {node.name: decode_tags(node.meta) for node in reply.nodes if node.state != NodeState.LEFT}
-                )
+                found.extend(node for node in reply.nodes if node.state != NodeState.LEFT)
                 nursery.cancel_scope.cancel()
 
     async with trio.open_nursery() as nursery:

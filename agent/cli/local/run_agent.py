@@ -67,9 +67,16 @@ def _run(
     config_format: str | None,
     hcl: tuple[str, ...],
     accept_upgrade: str | None,
+    *,
+    restore: Path | None,
+    recovery_key: str | None,
+    keyring: Path | None,
+    new_keys: bool,
     **flags: object,
 ) -> None:
     require_linux("agent")
+    if (recovery_key or keyring or new_keys) and not restore:
+        raise click.UsageError("-recovery-key, -keyring and -new-keys need -restore")
     withhold_from_children()
     # Imported here, because `mesh agent -help` and usage errors need no event loop.
     with gc_paused():
@@ -81,6 +88,10 @@ def _run(
 
     try:
         read = partial(read_configuration, config_paths, config_format, hcl, flags)
+        if restore:
+            from agent.cli.setup.restore import RestoreSource, restore_agent
+
+            restore_agent(read(), RestoreSource(path=restore, keyring=keyring, new_keys=new_keys), recovery_key)
         with shorten_gc_pauses(offset=secrets.randbelow(THOROUGH_EVERY)):
             status = trio.run(_load_and_run, read, accept_upgrade or "", instruments=[Idle()])
     except ConfigError as error:
@@ -164,6 +175,18 @@ def _command(run: Callable[..., None]) -> click.Command:
                 help="Let a server begin the upgrade to this version, whatever `mesh upgrade check` lists. "
                 "Default: $MESH_ACCEPT_UPGRADE.",
             ),
+            click.Option(
+                ["-restore"],
+                type=click.Path(path_type=Path, readable=False),
+                help="Continue a lost cluster from this snapshot, as its first server. Later starts ignore the flag.",
+            ),
+            click.Option(["-recovery-key"], metavar="KEY", help="With -restore: the backup's recovery key, or @FILE."),
+            click.Option(
+                ["-keyring"],
+                type=click.Path(path_type=Path, readable=False),
+                help="Instead, for a plain snapshot: a member's serf/local.keyring. Default: the key in `encrypt`.",
+            ),
+            click.Option(["-new-keys"], is_flag=True, help="With -restore: create a new agent CA and gossip key."),
             *(_option(flag) for flag in FLAGS),
         ],
         help=(

@@ -16,7 +16,8 @@ from mesh.errors import ProtocolError, Refused
 KEY_PATH: Final = "/v1/operator/backups/key"
 
 
-def _recovery_key(_context: click.Context, _parameter: click.Parameter, given: str | None) -> str:
+def read_recovery_key(given: str | None) -> str:
+    """Return the key in the argument of -recovery-key, or in the file that it names."""
     if given is None:
         return ""
     from mesh.state.backups.encryption import KEY_PREFIX, is_recovery_key
@@ -31,7 +32,10 @@ def _recovery_key(_context: click.Context, _parameter: click.Parameter, given: s
 
 
 recovery_key_flag = click.option(
-    "-recovery-key", callback=_recovery_key, metavar="KEY", help="The backup's recovery key, or @FILE."
+    "-recovery-key",
+    callback=lambda _context, _parameter, given: read_recovery_key(given),
+    metavar="KEY",
+    help="The backup's recovery key, or @FILE.",
 )
 keyring_flag = click.option(
     "-keyring", type=click.Path(path_type=Path), help="Instead, for a plain snapshot: a member's serf/local.keyring."

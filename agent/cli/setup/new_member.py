@@ -70,7 +70,7 @@ def _add_host(
     host_checks.require_unused(stores_credential=bool(credential), replaces_settings=True)
     if retry_join:
         config = load({"retry-join": retry_join, "bind": "127.0.0.1"})
-        token = token._replace(servers=(*trio.run(configured_servers, config, token), *token.servers))
+        token = token._replace(servers=(*trio.run(configured_servers, config, token.servers[0][1]), *token.servers))
 
     def check(server: cluster_checks.Server) -> tuple[str, JoinCheck]:
         own = host_checks.own_address(address or server.local_address)

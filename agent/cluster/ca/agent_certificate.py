@@ -41,7 +41,7 @@ class SavedIdentity(msgspec.Struct, frozen=True):
 
     On servers, the field `authority` holds the agent CA's root and key, so that a cluster can start even if all
     certificates have expired. The field `seeds` holds the servers' gossip addresses if this agent joined with a join
-    token, or their RPC addresses if it `is_linked`.
+    token, or their RPC addresses if it `is_linked`. `token_id` names a join token that has no further use.
     """
 
     key_pem: str
@@ -51,6 +51,7 @@ class SavedIdentity(msgspec.Struct, frozen=True):
     authority: AgentRoot | None = None
     seeds: tuple[str, ...] = ()
     is_linked: bool = False
+    token_id: str = ""
 
     def __repr__(self) -> str:  # omits the key
         return f"SavedIdentity(is_certified={bool(self.chain_pem)})"
@@ -344,6 +345,7 @@ class AgentCertificate:
             self._source.authority(),
             self._saved.seeds,
             self._saved.is_linked,
+            self._saved.token_id,
         )
         if wanted == self._stored:
             return True

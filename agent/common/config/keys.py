@@ -408,7 +408,7 @@ KEYS: dict[str, Key] = {
         "The `host:port` at which outside clients reach any server, for join tokens. Clients then need certificates.",
         "external_rpc_address",
     ),
-    "join_token": Key("text", "Join token that admits this new host (`mesh join-token create`).", "join_token"),
+    "join_token": Key("text", "Join token that admits this host, or moves a client to its cluster.", "join_token"),
     "encrypt": Key("text", "Gossip encryption key: 16, 24 or 32 bytes in base64 (`mesh keygen`)."),
     "encrypt_verify_incoming": Key("boolean", "Reject unencrypted gossip. Set to false while rolling out encryption."),
     "encrypt_verify_outgoing": Key("boolean", "Encrypt outgoing gossip. Set to false while rolling out encryption."),
