@@ -34,6 +34,7 @@ nav:
       - tutorial/index.md
       - tutorial/compose.md
       - how-to/install.md
+      - how-to/run-agents.md
       - how-to/choose-how-to-join.md
       - how-to/production-checklist.md
       - tutorial/sample-application.md

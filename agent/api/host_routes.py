@@ -55,7 +55,7 @@ def host_routes(parts: AgentParts) -> tuple[Route, ...]:
         *AgentWorkloadsApi(backend, host.workloads, name_owners.ensure_owned, name_owners.ensure_project).routes(),
         *LabelCallersApi(backend.on_behalf, config.node_name, runtime.unix_time_s).routes(),
         *InternalErrorsApi().routes(),
-        *AgentTokensApi(cluster.tokens, lambda: cluster.acl.mode).routes(),
+        *AgentTokensApi(cluster.tokens, lambda: cluster.acl.mode, cluster.host_token.file).routes(),
         *parts.state_routes(partial(_state_routes, parts)),
     )
 

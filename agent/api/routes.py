@@ -18,7 +18,6 @@ from agent.api.middleware.early_denial import denying_early
 from agent.api.middleware.permissions import with_permission_checks
 from agent.api.middleware.revocation import with_revocation
 from agent.api.parts import AgentParts
-from agent.cluster.acl.host_token import FILE as HOST_TOKEN_FILE
 from agent.cluster.acl.offline import Fallback, OfflineResolver
 from agent.cluster.state.guard import AuthorizerLookup
 from agent.common.http.late_routes import LateRoutes
@@ -163,10 +162,11 @@ class Api:
         config, cluster = self._parts.config, self._parts.cluster
         return DenialAdvice(
             cluster.authorizers,
-            f"{config.data_dir}/{HOST_TOKEN_FILE}",
+            cluster.host_token.file,
             self._parts.host.denials,
             datacenter=config.datacenter,
             is_server=config.server,
+            admin="root" if config.is_installed else "the agent's user",
             host_token=lambda: config.data_dir and cluster.host_token.secret,
         ).wrap(routes)
 

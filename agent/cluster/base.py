@@ -44,7 +44,7 @@ from agent.common.config.values import RpcTls
 from agent.common.parsing.pem_files import load_cas, load_chain, read_pem
 from agent.common.rpc import RpcPool
 from agent.common.rpc.caller import Caller
-from agent.common.rpc.calls import AgentTlsCall, EndAdmission
+from agent.common.rpc.calls import IS_PROBE, AgentTlsCall, EndAdmission
 from agent.common.rpc.port_tls import ConfiguredTls, Peer, PortTls, Shown
 from agent.common.telemetry import Metrics
 from agent.system.cluster_time import ClusterRuntime, ClusterTime
@@ -159,7 +159,7 @@ class Cluster:
         )
         self.port.subscribe(self.host_token.check_soon)
         self.acl = WithRecovery(OfflineResolver(resolver, self.host_token.fallback()), self.tokens, node)
-        self.authorizers = AuthorizerLookup(self.acl, Usage(), default_token=lambda: self.tokens.default)
+        self.authorizers = AuthorizerLookup(self.acl, Usage(IS_PROBE.get), default_token=lambda: self.tokens.default)
         self.guard = Guard(store, self.authorizers, key_lists=self._config.acl.enable_key_list_policy)
         self.open_requests = OpenRequests(self.authorizers)
         self.tokens.changes.add(self.open_requests.acls_changed)

@@ -49,8 +49,7 @@ class Access:
     async def first_message(self, call: Call) -> bytes:
         """Return the message that names the call's proxy. It is read only if the token may write to some service."""
         authorizer = (await self._requests.grant(_token(call))).require()
-        # In warn mode this check would be recorded, and `mesh acl suggest` would propose access to all services.
-        if authorizer is authorizer.actual and not authorizer.allows_any("service", "write"):
+        if not authorizer.unrecorded.allows_any("service", "write"):
             holder = f"token with AccessorID '{authorizer.accessor}'" if authorizer.accessor else "anonymous token"
             raise PermissionDenied(f"Permission denied: {holder} lacks permission 'service:write' on any service")
         with trio.move_on_after(FIRST_MESSAGE_S):

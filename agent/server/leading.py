@@ -99,6 +99,7 @@ def make_duties(
             server.servers,
             pool,
             own=config.own_intention_policy,
+            denies_at_first=config.acl.secures_new_cluster,
             peers=lambda: {*raft.status.voters, *raft.status.learners} - {server.node_id},
         ),
     )

@@ -121,7 +121,7 @@ class ProxyStatuses:
                 elif state or proxy.state != SYNCED or not call.only_unsynced:
                     proxies.append(with_agent(proxy, state, self._ages_s.get(node)))
             errors = reported[node].errors if node in reported else ()
-            if errors and not authorizer.allows("agent", "read", node):  # they name its workloads, as its log does
+            if errors and not authorizer.unrecorded.allows("agent", "read", node):  # they name workloads, like its log
                 errors, is_filtered = (), True
             if proxies or errors:
                 nodes.append(NodeProxies(node, tuple(proxies), errors))

@@ -5,7 +5,6 @@ from msgspec.structs import replace
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 from mesh.acl.entries import governed_destination
 from mesh.acl.transaction_reads import with_hidden_keys_optional
-from mesh.acl.usage import Recording
 from mesh.model.catalog import MESH_GATEWAY_KIND
 from mesh.model.command import (
     Command,
@@ -80,9 +79,7 @@ def _as_check_and_set(store: Store, authorizer: AclAuthorizer, command: ConfigEn
     destination = governed_destination(named.kind, named.name)
     if destination is None or command.cas_index is not None:
         return command
-    if isinstance(authorizer, Recording) or authorizer.allows(
-        "intention", "write", destination
-    ):  # warn mode would note it
+    if authorizer.unrecorded.allows("intention", "write", destination):
         return command
     stored = store.config.get(named.kind, named.name)
     return replace(command, cas_index=0 if stored is None else stored.modify_index)

@@ -126,6 +126,11 @@ class AclAuthorizer:
         """
         return self
 
+    @property
+    def unrecorded(self) -> AclAuthorizer:
+        """The same decisions, for a probe: a check that the request can fail, so that `warn` mode must not count it."""
+        return self
+
     def allows(self, resource: Resource, access: Access, name: str = "") -> bool:
         """Return whether the caller has `access` to the named resource.
 

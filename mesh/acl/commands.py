@@ -11,6 +11,7 @@ from mesh.acl.addresses import moves_pod, require_own_addresses
 from mesh.acl.agents import AgentAuthorizer, is_agent_of, may_be_server
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.host_addresses import changes_claims, require_host_entry, require_host_instance, require_host_node
+from mesh.acl.owners import owner_row
 from mesh.acl.transaction_reads import unseen_rows
 from mesh.errors import PermissionDenied
 from mesh.model.addresses.discovered import DISCOVERED_KEY, proof_in
@@ -168,9 +169,12 @@ def _require_service(store: Store, authorizer: AclAuthorizer, node: str, service
 
     These are the service itself, its destination if it is a proxy, and any existing service with the same ID. An agent
     needs no permission for the names in a registration that already exists on its own node, unless it moves a pod
-    or, where hosts have their own tokens, claims an address.
+    or, where hosts have their own tokens, claims an address. An adopted instance counts as existing, because a host's
+    shutdown removes its instances from the catalog.
     """
     old = store.catalog.services.get((fold(node), fold(service.service_id)))
+    if old is None and is_agent_of(authorizer, node):
+        old = owner_row(store.acl, node).adopted.get(fold(service.service_id))
     known = () if old is None or not is_agent_of(authorizer, node) or moves_pod(service, old) else _names_of(old)
     if old is not None and known and store.agent_tls.host_tokens and changes_claims(store, node, service, old):
         known = ()
@@ -224,7 +228,8 @@ def _require_owner(authorizer: AclAuthorizer, node: str, service: str | None) ->
 
 def _deregister(store: Store, authorizer: AclAuthorizer, command: Deregister) -> None:
     node = fold(command.node)
-    if authorizer.allows("node", "write", command.node):
+    # `warn` mode must record this permission only for a caller that has it. Others need less.
+    if authorizer.actual.allows("node", "write", command.node) and authorizer.allows("node", "write", command.node):
         return
     service = store.catalog.services.get((node, fold(command.service_id))) if command.service_id else None
     if service is not None:

@@ -50,7 +50,7 @@ def may_read(authorizer: AclAuthorizer, kind: str, name: str) -> bool:
         case "intention":
             return authorizer.allows("intention", "read", name)
         case "any service":
-            return authorizer.allows_any("service", "write") or authorizer.allows("mesh", "read")
+            return authorizer.actual.allows_any("service", "write") or authorizer.allows("mesh", "read")
         case "mesh":
             return authorizer.allows("mesh", "read")
     return True

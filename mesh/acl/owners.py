@@ -107,7 +107,8 @@ def without_names(row: AclOwner, patterns: Iterable[str]) -> AclOwner:
     """Return a row without the names and patterns that `patterns` cover."""
     gone = {name for pattern in patterns for name in (*row.claimed, *row.granted) if covers(pattern, name)}
     claimed, granted = (tuple(name for name in names if name not in gone) for names in (row.claimed, row.granted))
-    return replace(row, claimed=claimed, granted=granted)
+    adopted = {key: instance for key, instance in row.adopted.items() if name_of(instance) not in gone}
+    return replace(row, claimed=claimed, granted=granted, adopted=adopted)
 
 
 def name_of(service: Service) -> str:

@@ -333,7 +333,7 @@ def _is_named(query: PreparedQuery) -> bool:
 
 
 def _without_secret(authorizer: AclAuthorizer, query: PreparedQuery) -> PreparedQuery:
-    return replace(query, token=HIDDEN) if query.token and not authorizer.allows("acl", "write") else query
+    return replace(query, token=HIDDEN) if query.token and not authorizer.actual.allows("acl", "write") else query
 
 
 def _query(_: Store, authorizer: AclAuthorizer, __: object, query: PreparedQuery | None) -> object:
@@ -372,7 +372,7 @@ def _authorize_acl(authorizer: AclAuthorizer, _: object) -> None:
 
 
 def _filter_acl(_: Store, authorizer: AclAuthorizer, __: object, rows: tuple[AclRow, ...]) -> object:
-    return rows if authorizer.allows("acl", "write") else tuple(map(redact_secrets, rows))
+    return rows if authorizer.actual.allows("acl", "write") else tuple(map(redact_secrets, rows))
 
 
 # -- remote clusters

@@ -31,9 +31,9 @@ def shown_check(authorizer: AclAuthorizer, check: Check) -> Check:
         definition.header or definition.body or shown_url(definition.http) != definition.http
     ):
         return check
-    if authorizer.allows("node", "write", check.node):
+    if authorizer.unrecorded.allows("node", "write", check.node):
         return check
-    if check.service_id and authorizer.allows("service", "write", check.service_name):
+    if check.service_id and authorizer.unrecorded.allows("service", "write", check.service_name):
         return check
     url = shown_url(definition.http)
     shown = replace(

@@ -39,7 +39,7 @@ def is_large(store: Store, authorizer: AclAuthorizer, query: ReadQuery[object], 
 
 
 def _hides_nodes(authorizer: AclAuthorizer) -> bool:
-    return not isinstance(authorizer, Recording) and not authorizer.allows_all("node", "read")
+    return not authorizer.unrecorded.allows_all("node", "read")
 
 
 def filter_result(

@@ -1,10 +1,10 @@
 """Recording of permission checks in ACL `warn` mode, which allows requests and notes the permissions they need.
 
 Permissions on `acl` are enforced even in this mode. Otherwise anyone could read or create a management token that stays
-valid in `deny` mode.
+valid in `deny` mode. Enforcing ACLs does not change such a denial, so it is not recorded, and never suggested.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from typing import Final
 
 import msgspec
@@ -46,7 +46,9 @@ def top_folder(resource: Resource, name: str) -> str:
 class Usage:
     """Counts of the permissions that callers have used on this agent while ACLs are in `warn` mode (not enforced)."""
 
-    def __init__(self) -> None:
+    def __init__(self, is_probe: Callable[[], bool] = bool) -> None:
+        """Create the counts. `is_probe` returns whether the current request's caller can do without its result."""
+        self._is_probe = is_probe
         self.changes = 0  # the number of uses so far
         self._counts: dict[_Key, int] = {}
         self._names: dict[tuple[str, Resource, Access], int] = {}
@@ -73,6 +75,8 @@ class Usage:
         under a prefix: that of a key's top-level folder, for 500 folders, and otherwise the empty one. After 5000
         records in total, uses that would need a new record are dropped.
         """
+        if self._is_probe() or (refused and resource == "acl"):
+            return
         self.changes += 1
         key = (accessor, resource, access, name, is_prefix, refused)
         count = self._counts.get(key)
@@ -103,6 +107,18 @@ def merge_records(notes: Iterable[UsageRecord]) -> tuple[UsageRecord, ...]:
     return tuple(UsageRecord(*key, count) for key, count in sorted(counts.items()))
 
 
+def with_current_rules(note: UsageRecord, authorizer: AclAuthorizer) -> UsageRecord:
+    """Return a record that is no longer `refused` if its token has gained the permission since."""
+    if not note.is_prefix:
+        is_allowed = authorizer.allows(note.resource, note.access, note.name)
+    elif note.access == "write":
+        is_allowed = authorizer.allows_tree(note.name, note.resource)
+    else:
+        is_read = (note.resource, note.access) == ("key", "read") and authorizer.reads_tree(note.name)
+        is_allowed = is_read or authorizer.allows_all(note.resource, note.access)
+    return msgspec.structs.replace(note, refused=False) if is_allowed else note
+
+
 class Recording(AclAuthorizer):
     """The authorizer for ACL `warn` mode: it records each permission check, and allows all but access to `acl`.
 
@@ -111,7 +127,7 @@ class Recording(AclAuthorizer):
 
     __slots__ = ("_real", "_usage")
 
-    def __init__(self, real: AclAuthorizer, usage: Usage) -> None:
+    def __init__(self, real: AclAuthorizer, usage: Usage | None) -> None:
         super().__init__((), accessor=real.accessor, default="allow")
         self._real = real
         self._usage = usage
@@ -120,6 +136,10 @@ class Recording(AclAuthorizer):
     def actual(self) -> AclAuthorizer:
         """The permissions that the token's rules really grant. Checks against them are not recorded."""
         return self._real
+
+    @property
+    def unrecorded(self) -> AclAuthorizer:
+        return Recording(self._real, None)
 
     def allows(self, resource: Resource, access: Access, name: str = "") -> bool:
         """Record the permission check and return True. For the `acl` resource, return the token's real permission."""
@@ -145,5 +165,6 @@ class Recording(AclAuthorizer):
         if resource in WITHOUT_NAMES:
             name, is_prefix = "", False
         accessor = self.accessor or ANONYMOUS_ACCESSOR
-        self._usage.note(accessor, resource, access, name, is_prefix=is_prefix, refused=not allowed)
+        if self._usage is not None:
+            self._usage.note(accessor, resource, access, name, is_prefix=is_prefix, refused=not allowed)
         return True

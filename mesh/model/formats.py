@@ -54,6 +54,7 @@ ADDITIONS: Final[Mapping[str, Level]] = {
     "DeletionRows": Level.EXACT_RESTORES,
     "IntentionDelete.removes_user": Level.EXACT_RESTORES,
     "RestoreChunk.is_exact": Level.EXACT_RESTORES,
+    "AclOwner.adopted": Level.EXACT_RESTORES,
     "AdmissionRows": Level.ADMISSION_LIST,
     "AdmissionsChange": Level.ADMISSION_LIST,
 }

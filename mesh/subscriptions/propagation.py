@@ -49,7 +49,7 @@ class Propagation(msgspec.Struct, frozen=True, kw_only=True):
 
         The faults of such services do not count, unless the caller may write settings that apply to all services.
         """
-        hosts, counted = [], []
+        hosts, counted, authorizer = [], [], authorizer.unrecorded
         for host in self.hosts:
             faults = tuple(one for one in host.faults if authorizer.allows("service", "read", one.service))
             is_hidden = bool(host.faults) and not faults
@@ -64,7 +64,7 @@ class Propagation(msgspec.Struct, frozen=True, kw_only=True):
 
 def require_writer(authorizer: AclAuthorizer) -> None:
     """Raise PermissionDenied unless the caller could have changed traffic, since a wait causes work on other hosts."""
-    if not any(authorizer.allows_any(resource, "write") for resource in _WRITES_TO_TRAFFIC):
+    if not any(authorizer.unrecorded.allows_any(resource, "write") for resource in _WRITES_TO_TRAFFIC):
         raise PermissionDenied(
             "Permission denied: waiting for proxies needs a write permission, such as 'service:write' on any service"
         )

@@ -2,10 +2,15 @@
 
 import gzip
 import json
+import re
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 
+import dns.exception
+import dns.message
+import dns.query
 import pytest
 
 from mesh.ca import agents
@@ -15,6 +20,7 @@ from tests.support.agents.processes import AgentProcess, wait_until
 
 pytestmark = pytest.mark.extended
 
+DNS_PORT = 8600
 GOSSIP_KEY = "pUqJrVyVRj5jsiYEkM/tFQ=="
 Start = Callable[..., AgentProcess]
 
@@ -30,6 +36,13 @@ def members(agent: AgentProcess, token: str = "") -> dict[str, tuple[str, str]]:
 
 def root_id(agent: AgentProcess) -> str:
     return read(agent, "/v1/connect/ca/roots")["ActiveRootID"]
+
+
+def resolves(agent: AgentProcess, name: str) -> bool:
+    query = dns.message.make_query(name, "A")
+    with suppress(OSError, dns.exception.Timeout):
+        return bool(dns.query.udp(query, agent.address, timeout=1, port=DNS_PORT).answer)
+    return False
 
 
 @pytest.fixture
@@ -105,6 +118,84 @@ def test_nothing_changes_while_an_agent_would_miss_the_new_gossip_key(start: Sta
         assert "Nothing was changed" in run_mesh(server, *command, status=1).stderr
     assert (root_id(server), read(server, "/v1/acl/mode")["Mode"]) == (root, "off")
     assert read(server, "/v1/operator/tls")["AdmitsByAddress"]
+
+
+@pytest.mark.parametrize(
+    "commands",
+    [
+        ["secure -enforce"],
+        ["secure", "acl mode deny", "acl host-tokens enable"],
+        ["secure", "acl host-tokens enable", "secure -enforce"],
+    ],
+    ids=", ".join,
+)
+def test_a_host_keeps_its_services_and_dns_through_a_shutdown(start: Start, commands: list[str]):
+    server = start("s1", "-dev")
+    client = start("c1", f"-retry-join={server.gossip_address}", f"-dns-port={DNS_PORT}")
+    client.put("/v1/agent/service/register", {"Name": "ledger", "Port": 9001})
+    wait_until(
+        lambda: members(server).get("c1") == ("alive", "certified") and read(server, "/v1/catalog/service/ledger")
+    )
+    token = ""
+    for command in commands:
+        done = run_mesh(server, *command.split(), token=token)
+        token = token or done.stdout.strip()
+        assert "DNS lookups" not in done.stderr
+    client.leave()
+    wait_until(lambda: not read(server, "/v1/catalog/service/ledger", token))
+    client.start()
+    wait_until(lambda: resolves(client, "ledger.service.consul"), why=client.log.read_text)
+    assert client.request("PUT", "/v1/agent/service/register", b'{"Name": "ledger"}')[0] == 403
+
+
+def test_enforcing_lists_what_callers_need_and_none_of_meshs_own_probes(start: Start):
+    server = start("s1", "-dev")
+    client, gone = (start(name, f"-retry-join={server.gossip_address}") for name in ("c1", "gone"))
+    client.put("/v1/agent/service/register", {"Name": "ledger", "Port": 9001})
+    wait_until(lambda: [*members(server).values()] == [("alive", "certified")] * 3)
+    gone.leave()
+    wait_until(lambda: members(server)["gone"][0] == "left")
+    first = run_mesh(server, "secure")
+    assert "Securing the cluster cuts:\n  joining by an address" in first.stderr
+    token = first.stdout.strip()
+    wait_until(lambda: read(client, "/v1/internal/host-token-file"))
+
+    assert "cuts" not in run_mesh(client, "secure").stderr
+    run_mesh(client, "acl", "token", "list", status=1)
+    client.request("POST", "/v1/internal/acl/authorize", b'[{"Resource": "operator", "Access": "write"}]')
+    run_mesh(client, "intention", "create", "web", "ledger")
+    run_mesh(client, "kv", "put", "color", "blue")
+    suggest = partial(run_mesh, server, "acl", "suggest", "anonymous", token=token)
+    wait_until(lambda: any(use["Name"] == "color" for use in read(server, "/v1/acl/usage", token)["Uses"]))
+    assert re.findall(r"^\w.*", suggest().stdout, re.MULTILINE) == ['service "ledger" {', 'key "color" {']
+
+    run_mesh(server, "acl", "grant", "anonymous", "key:write", "color", token=token)
+    listed = run_mesh(server, "acl", "mode", "deny", token=token).stderr
+    assert "Enforcing ACLs cuts:\n  requests without a token: intention:write ledger; see" in listed
+    assert "as at an application's restart: ledger." in listed
+    assert "first start gone" in listed
+    assert "cuts" not in run_mesh(server, "acl", "mode", "deny", token=token).stderr
+
+
+def test_bootstrap_secure_enforces_acls_and_intentions_only_in_a_new_cluster(tmp_path: Path):
+    new, old = AgentProcess("new", tmp_path, "-server"), AgentProcess("old", tmp_path, "-server", "-bootstrap")
+    try:
+        old.start()
+        old.wait_ready()
+        wait_until(lambda: read(old, "/v1/operator/tls")["HasCA"])
+        old.kill()
+        for server in (new, old):
+            server.flags = ("-server", "-bootstrap-secure")
+            server.start()
+        token = Path(wait_until(lambda: read(new, "/v1/internal/host-token-file"))).read_text().strip()
+        assert new.request("PUT", "/v1/kv/a", b"")[0] == 403
+        assert run_mesh(new, "intention", "check", "a", "b", token=token, status=1).stdout == "Denied\n"
+        old.wait_ready()
+        assert run_mesh(old, "intention", "check", "a", "b").stdout == "Allowed\n"
+        assert read(old, "/v1/acl/mode")["Mode"] == "off"
+    finally:
+        new.kill()
+        old.kill()
 
 
 def test_a_host_with_only_a_join_token_rejoins_after_a_restart(start: Start):

@@ -99,6 +99,11 @@ class Shell(Terminal):
             LogFolder(name, Path(f"/proc/{process.pid}/root/var"), "log/mesh.journal", "lib/mesh/worker.log"),
         )
 
+    def drop_root(self) -> None:
+        """Continue as a user without capabilities. A user namespace keeps the checkout readable for it."""
+        self._process.stdin.write("exec unshare --map-user=1000 --map-group=1000 bash --norc\n")
+        assert self.require("id -u") == "1000\n"
+
     def make_private(self, path: str) -> None:
         """Make changes below the path visible on this host only."""
         layer = self._folder / "layers" / path.replace("/", "_")

@@ -69,6 +69,17 @@ def installed(folder: Path, names: Sequence[str] = (*AGENTS, "new")) -> Iterator
 
 
 @contextmanager
+def unprivileged(folder: Path) -> Iterator[dict[str, Shell]]:
+    """server1 to server3, host1, host2 and new (10.78.0.1 to .6), with `scp`, but without root or systemd."""
+    with shells((*SERVERS, "host1", "host2", "new"), folder) as started:
+        _script(folder / "bin/scp", f'exec {sys.executable} -I {ROOT}/tests/manual/tools.py scp "$@"')
+        for shell in started.values():
+            shell.require(f"export PATH={folder}/bin:$PATH")
+            shell.drop_root()
+        yield started
+
+
+@contextmanager
 def joined(folder: Path) -> Iterator[dict[str, Shell]]:
     """server1 after `mesh init`, and host1 and host2 after `mesh join`."""
     with installed(folder, ("server1", "host1", "host2")) as started:
@@ -221,6 +232,7 @@ SETUPS = {
         sample,
         sample_with_provider,
         installed,
+        unprivileged,
         joined,
         cluster,
         federated,

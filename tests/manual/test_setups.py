@@ -29,6 +29,7 @@ EXCEPTIONS = {
     ("index", "empty"): "the tutorial continues the README's example, without root",
     ("migrate-from-consul", "consul"): "it starts from a Consul cluster, and keeps that cluster's tokens and CA",
     ("nomad", "nomad"): "it sets up an agent for Nomad, which registers the services",
+    ("run-agents", "unprivileged"): "it runs a secure cluster without root",
     ("upgrade", "released"): "it starts from the previous release",
 }
 

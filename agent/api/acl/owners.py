@@ -239,7 +239,7 @@ class NameOwnersApi(Endpoints):
 
     @route(
         "PUT /v1/acl/owners/adopt",
-        "Grant each host the names that it runs, and return the new ones by host",
+        "Grant each host the names that it runs, let its agent register those instances again, and list the new names",
         by_servers("acl", "write"),
         query=("confine",),
         parameters={"confine": (FLAG, "Also limit the existing tokens of services to the names of their hosts")},
@@ -247,7 +247,8 @@ class NameOwnersApi(Endpoints):
     )
     async def _adopt(self, request: ApiRequest) -> ApiResponse:
         call = AdoptNamesCall(confines=request.params.flag("confine"))
-        return json_response(await self._backend.on_behalf(request.token).ask(call))
+        backend, datacenter = self._backend.on_behalf(request.token), request.params.datacenter()
+        return json_response(await (backend.in_datacenter(datacenter) if datacenter else backend).ask(call))
 
 
 def _owns(authorizer: AclAuthorizer, names: tuple[str, ...]) -> bool:

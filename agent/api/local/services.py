@@ -321,10 +321,11 @@ class AgentServicesApi(Endpoints):
         service = self._state.service(request.captures["id"])
         if service is None:  # fail immediately: another caller may be registering it
             raise unknown_service(request.captures["id"])
+        node = self._state.node_name
         # The service's own token may have been deleted.
-        if request.authorizer.accessor != RECOVERY_ACCESSOR and not is_host(request.authorizer, self._state.node_name):
+        if request.authorizer.accessor != RECOVERY_ACCESSOR and not is_host(request.authorizer, node):
             request.authorizer.require("service", "write", service.service)
-        if is_unlisted(service) and not request.authorizer.allows("agent", "write", self._state.node_name):
+        if is_unlisted(service) and not request.authorizer.unrecorded.allows("agent", "write", node):
             raise unknown_service(service.service_id)  # an application may deregister its ID before it registers
         own = self._state.tokens.gateway_token_of(service.service_id)
         sidecar = self._state.service(service.service_id + SIDECAR_SUFFIX) or service

@@ -6,7 +6,7 @@ from typing import Annotated, NotRequired, TypedDict, cast, get_args
 from agent.api.common.endpoints import Endpoints, route
 from agent.cluster.acl.own_tokens import TOKEN_KINDS, OwnTokens, TokenKind
 from agent.common.http.messages import ApiRequest, ApiResponse, empty_response, json_response
-from agent.common.http.permission import AGENT, Permission, by_agent
+from agent.common.http.permission import AGENT, PUBLIC, Permission, by_agent
 from agent.common.http.request import NOT_FOUND
 from mesh.acl.authorizer import RESOURCES, Access
 from mesh.errors import AclDisabled, InvalidRequest, NotFound, Refused
@@ -35,8 +35,9 @@ class Question(TypedDict):
 class AgentTokensApi(Endpoints):
     """The endpoints that set this agent's tokens and check a caller's permissions."""
 
-    def __init__(self, tokens: OwnTokens, mode: Callable[[], Mode]) -> None:
+    def __init__(self, tokens: OwnTokens, mode: Callable[[], Mode], host_token_file: Callable[[], str] = str) -> None:
         """Create the endpoints. `mode` returns the cluster's ACL mode."""
+        self._host_token_file = host_token_file
         self._tokens = tokens
         self._mode = mode
 
@@ -70,6 +71,10 @@ class AgentTokensApi(Endpoints):
             ) from None
         return empty_response()
 
+    @route("GET /v1/internal/host-token-file", "Read the path of this host's token, if it has one", PUBLIC, answer=str)
+    def _token_file(self, _request: ApiRequest) -> ApiResponse:
+        return json_response(self._host_token_file())
+
     @route(
         "POST /v1/internal/acl/authorize",
         "Check whether the caller has each permission listed in the body, or with `Any` for at least one name",
@@ -83,7 +88,7 @@ class AgentTokensApi(Endpoints):
         requested = request.json()
         if not isinstance(requested, list) or len(requested) > QUESTIONS_MAX:
             raise InvalidRequest(f"the request body must be a list of at most {QUESTIONS_MAX} permissions to check")
-        authorizer = request.authorizer
+        authorizer = request.authorizer.unrecorded
         found: list[Question] = []
         for item in requested:
             fields = Fields(item, ("Resource", "Segment", "Access", "Any", "Namespace", "Partition"))

@@ -32,28 +32,30 @@ _LOOKUP_S: Final = 0.5  # a stale read must not wait for a leader
 _SEND: Final = 'Send it as in: curl --oauth2-bearer "$token"'
 _OF_EVERY_HOST: Final = {f"{rule.resource}:{level}" for rule in host_rules("") for level in ("read", rule.level)}
 _HIDDEN: Final = (
-    '299 - "ACLs hide the catalog from requests without a token. As root on this host, `mesh service token NAME` '
+    '299 - "ACLs hide the catalog from requests without a token. As {} on this host, `mesh service token NAME` '
     'prints one for the application NAME; send it with curl --oauth2-bearer"'
 )
 
 
 class DenialAdvice:
-    """The middleware. It advises while `host_token` returns the secret that is stored in `token_file`."""
+    """The middleware. It advises while `host_token` returns the secret in `token_file`, which `admin` can read."""
 
     def __init__(
         self,
         lookup: AuthorizerLookup,
-        token_file: str,
+        token_file: Callable[[], str],
         monitor: DenialMonitor,
         *,
         datacenter: str,
         is_server: bool,
+        admin: str = "root",
         host_token: Callable[[], str],
     ) -> None:
         self._monitor = monitor
         self._datacenter = datacenter
         self._lookup = lookup
-        self._token_file = shlex.quote(token_file)
+        self._token_file = token_file
+        self._admin = admin
         self._is_server = is_server
         self._host_token = host_token
 
@@ -85,10 +87,8 @@ class DenialAdvice:
             return response
         with suppress(MeshError), trio.move_on_after(_LOOKUP_S):
             authorizer = await self._lookup.authorizer(Principal(""))
-            if authorizer.actual is authorizer and not authorizer.allows_any(
-                "service", "read"
-            ):  # warn mode hides nothing
-                headers = (*response.headers, (WARNING, _HIDDEN))
+            if not authorizer.unrecorded.allows_any("service", "read"):
+                headers = (*response.headers, (WARNING, _HIDDEN.format(self._admin)))
                 return ApiResponse(response.status, response.body, response.content_type, headers)
         return response
 
@@ -106,13 +106,15 @@ class DenialAdvice:
             return text
         if request.path.startswith(_OF_LOCAL_SERVICES) and is_service_label(name) and is_ownable(name):
             create = f"`token=$(mesh service token {name})`"
-            return f"{error.statement}. As root on this host, create a token once, and store it: {create}. {_SEND}"
+            advice = f"As {self._admin} on this host, create a token once, and store it: {create}"
+            return f"{error.statement}. {advice}. {_SEND}"
         if self._is_anonymous(request):
             if not (self._is_server or missing_permission(text) in _OF_EVERY_HOST):
                 create = "`mesh acl token create -role-name reader`"
                 return f"{text} On a server, create one with {create}, and extend it with `mesh acl grant`. {_SEND}"
             kind = "management token, which is not for applications" if self._is_server else "token"
-            return f"{text} Root can use this host's {kind}: `token=$(cat {self._token_file})`. {_SEND}"
+            read = f"`token=$(cat {shlex.quote(self._token_file())})`"
+            return f"{text} {self._admin.capitalize()} can use this host's {kind}: {read}. {_SEND}"
         if self._is_server or compare_digest(ascii(request.token), ascii(self._host_token())):
             return text
-        return f"{text}\nGrant permissions as root on a server; this host is a client."
+        return f"{text}\nGrant permissions as {self._admin} on a server; this host is a client."

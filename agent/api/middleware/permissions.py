@@ -1,14 +1,16 @@
 """Enforcement of the ACL permission that each route declares. An agent does not start if a route has none."""
 
 from collections.abc import Iterable
+from functools import partial
 
 from msgspec.structs import replace
 
 from agent.cluster.state.guard import AuthorizerLookup
+from agent.common.http.api_basics import PROBE_HEADER
 from agent.common.http.messages import ApiRequest, ApiResponse, Handler, Reply
 from agent.common.http.permission import AGENT, ALL, Need, Permission
 from agent.common.http.request import Route
-from agent.common.rpc.calls import Principal
+from agent.common.rpc.calls import IS_PROBE, Principal
 from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
 
 
@@ -24,7 +26,18 @@ def with_permission_checks(routes: Iterable[Route], authorizers: AuthorizerLooku
 
     `authorizers` is the ACL resolver, and `node` is this agent's node name.
     """
-    return tuple(_with_permission_check(route, permission_of(route), authorizers, node) for route in routes)
+    checked = (_with_permission_check(route, permission_of(route), authorizers, node) for route in routes)
+    return tuple(replace(route, handler=partial(_note_probe, route.handler)) for route in checked)
+
+
+def _note_probe(handler: Handler, request: ApiRequest) -> Reply:
+    return _serve_probe(handler, request) if PROBE_HEADER in request.headers else handler(request)
+
+
+async def _serve_probe(handler: Handler, request: ApiRequest) -> ApiResponse:
+    with IS_PROBE.set(True):
+        reply = handler(request)
+        return reply if isinstance(reply, ApiResponse) else await reply
 
 
 def require_needs(needs: Iterable[Need], authorizer: AclAuthorizer, request: ApiRequest, node: str) -> None:

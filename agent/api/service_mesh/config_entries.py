@@ -17,6 +17,7 @@ from agent.api.service_mesh.resource_writes import LARGE_READS, READ_AT_ONCE_BYT
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_chains, check_rules, offload, override_notices
 from agent.cluster.state.intention_default import DefaultAllow
+from agent.cluster.state.usage_reports import as_probe
 from agent.common.http.messages import ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import PUBLIC, Need, Permission, Precheck, by_handler, by_servers, peek, readable
 from agent.common.http.request import NOT_FOUND, READ, ResponseSpec
@@ -116,7 +117,7 @@ class ConfigApi(StateFamily):
         require_write(request.authorizer, entry.kind, entry.name, entry)  # before revealing any stored state
         current = (await self._agents_own.read(GetConfigEntry(entry.kind, entry.name), ReadOptions())).value
         require_stored_key(entry, current)
-        found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
+        found = await as_probe(self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions()))
         notices += (f"{one.text}; {one.fix}" for one in found)
         notices += await override_notices(self._agents_own, entry)
         warnings = partial(warning_headers, f"{entry.kind} {entry.name}", notices)
@@ -131,7 +132,7 @@ class ConfigApi(StateFamily):
                 await check_rules(self._agents_own, intentions_of(entry), datacenter=self._datacenter)
             notices += await self._overruled(entry.name, entry)
             written = await write_findings(
-                self._agents_own, request.authorizer, intentions_of(entry), self._default_allow
+                self._agents_own, request.authorizer.unrecorded, intentions_of(entry), self._default_allow
             )
             notices += (finding.note for finding in written)
         elif current is not None or not is_declaration(entry):  # that check takes time in proportion to all entries

@@ -16,6 +16,7 @@ from agent.api.query_descriptions import FLAG
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_rules
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
+from agent.cluster.state.usage_reports import as_probe
 from agent.common.http.messages import ApiRequest, ApiResponse, TextHeaders, json_response, require_applied
 from agent.common.http.permission import Precheck, by_handler, by_servers, readable
 from agent.common.http.request import NOT_FOUND, READ
@@ -355,16 +356,19 @@ class IntentionsApi(StateFamily):
             await check_rules(self._agents_own, (intention,), datacenter=self._datacenter)
         source = {"Name": intention.source, "Permissions": list(intention.permissions)}
         entry = ConfigEntry(SERVICE_INTENTIONS, intention.destination, {"Sources": [source]})
-        found = await self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions())
+        found = await as_probe(self._checks.of_resources(self._backend(request), (entry,), (), ReadOptions()))
         cuts = await self._cuts(request, intention)
         old = (await self._agents_own.read(GetIntention(intention.source, intention.destination), ReadOptions())).value
         is_written = require_applied(await self._backend(request).apply(IntentionUpsert(intention)))
         notices = [f"{one.text}; {one.fix}" for one in found]
         notices += overruled([old] if old else [], (intention,))
         notices += await self._owner_notices(intention)
-        written = await write_findings(self._agents_own, request.authorizer, (intention,), self._default_allow)
+        written = await write_findings(
+            self._agents_own, request.authorizer.unrecorded, (intention,), self._default_allow
+        )
         notices += chain(cuts, (finding.note for finding in written))
-        callers = await self._backend(request).read(ListServiceHealth(intention.source, connect=True), ReadOptions())
+        query = ListServiceHealth(intention.source, connect=True)
+        callers = await as_probe(self._backend(request).read(query, ReadOptions()))
         if remark := misnamed_caller(intention.source, [row.service for row in callers.value]):
             notices.append(f"{remark}; `mesh check` has the fix")
         return is_written, warning_headers(f"{entry.kind} {entry.name}", notices)

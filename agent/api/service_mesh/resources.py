@@ -22,6 +22,7 @@ from agent.api.service_mesh.resource_writes import (
 from agent.cluster.state.backend import Backend
 from agent.cluster.state.chain_check import check_apply, offload, proposed_entries, stored_entries
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
+from agent.cluster.state.usage_reports import as_probe
 from agent.common.definitions.resources import TEXT_BYTES_MAX, Accepted, ignored_notes, name_of
 from agent.common.http.messages import FILTERED_HEADER, ApiRequest, ApiResponse, json_response, require_applied
 from agent.common.http.permission import Need, Permission, Precheck, by_handler
@@ -300,10 +301,10 @@ class ResourcesApi(StateFamily):
         written, deleted = _written_entries(changes), _deleted_keys(changes)
         if written and request.params.flag("dry-run") and self._older_agents is not None:
             require_enforced(written, await self._older_agents())
-        of_routes = await check_subsets(self._backend(request), written)
-        of_routes += await route_findings(self._backend(request), written)
+        of_routes = await as_probe(check_subsets(self._backend(request), written))
+        of_routes += await as_probe(route_findings(self._backend(request), written))
         kept = [accepted.entry for accepted, change in changes if change not in ("skipped", "deleted")]
-        findings = await self._effects(request, kept, written, of_routes)
+        findings = await as_probe(self._effects(request, kept, written, of_routes))
         previews = await self._ingress_notes(request, kept) if request.params.flag("dry-run") else {}
         pruned = [accepted.entry for accepted, change in changes if change == "deleted"]
         cuts = await self._cuts(request, Proposal(written, pruned), are_settings_stated=True)
@@ -330,12 +331,12 @@ class ResourcesApi(StateFamily):
         if folder.folder:
             result["Folder"] = folder.folder
         if request.params.flag("check-routes"):
-            unserved = await self._unserved(request, kept)
+            unserved = await as_probe(self._unserved(request, kept))
             problems = {} if request.params.flag("dry-run") else await self._team_problems(request, kept)
             result["UnservedRoutes"] = len(unserved)
             applied = [accepted for accepted, change in changes if change not in ("skipped", "deleted")]
             may_read = partial(request.authorizer.actual.allows, "service", "read")
-            of_paths = await path_notes(reader, applied, self._gateways, may_read, self._datacenter)
+            of_paths = await as_probe(path_notes(reader, applied, self._gateways, may_read, self._datacenter))
             for row, (accepted, _) in zip(result["Resources"], changes, strict=True):
                 row["Notes"] += problems.get(accepted.entry.key, ())
                 if accepted.entry.key in unserved:

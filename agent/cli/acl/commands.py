@@ -4,6 +4,7 @@ from typing import TYPE_CHECKING, cast, get_args
 
 import click
 
+from agent.cli.acl.enforcement import confirm_enforcement
 from agent.cli.acl.grants import resolve_id_prefix
 from agent.cli.acl.host_tokens import host_tokens
 from agent.cli.acl.methods import auth_method, binding_rule
@@ -14,8 +15,10 @@ from agent.cli.acl.tokens import ANONYMOUS, token
 from agent.cli.common.client import Api, connect
 from agent.cli.common.flags import FreeCommand, GoGroup, api_flags, format_flag
 from agent.cli.common.input_errors import input_errors
+from agent.cli.common.live_calls import yes_flag
 from agent.cli.common.output import print_json
-from agent.cli.security.agent_tls import acl_summary
+from agent.cli.security.agent_tls import ACL_MODE, acl_summary
+from agent.cli.setup.owners import adopt_running
 from agent.common.http.api_basics import segment
 from agent.common.parsing.secret_files import read_secret
 
@@ -68,6 +71,7 @@ def set_agent_token(*, kind: str, secret: str, **_: object) -> None:
     type=click.Choice(["allow", "deny"]),
     help="Allow or deny requests that match none of their token's ACL rules.",
 )
+@yes_flag
 @api_flags
 @format_flag
 def mode(*, mode: str, default_policy: str | None, output_format: str, **_: object) -> None:
@@ -75,10 +79,17 @@ def mode(*, mode: str, default_policy: str | None, output_format: str, **_: obje
 
     `deny` enforces ACLs. `warn` allows everything except snapshots and ACL management, and records the requests that
     `deny` would reject; see `mesh acl suggest`.
+
+    Before it enforces ACLs, the command lists what that cuts, and asks on a terminal. Each host keeps its services.
     """
     api = connect()
-    body: Row = {"Mode": mode, "DefaultPolicy": default_policy or ""}
-    found = row_of(api.put("/v1/acl/mode", body=body) if mode or default_policy else api.get("/v1/acl/mode"))
+    found = row_of(api.get(ACL_MODE))
+    is_enforced = (found["Mode"], found["DefaultPolicy"]) == ("deny", "deny")
+    if (mode or default_policy) and (mode or found["Mode"]) == "deny" and default_policy != "allow" and not is_enforced:
+        confirm_enforcement(api, found)
+        adopt_running(api, err=True)
+    if mode or default_policy:
+        found = row_of(api.put(ACL_MODE, body={"Mode": mode, "DefaultPolicy": default_policy or ""}))
     if output_format == "json":
         print_json(found)
         return

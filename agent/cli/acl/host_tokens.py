@@ -2,10 +2,11 @@
 
 import click
 
-from agent.cli.acl.output import row_of, rows_of
+from agent.cli.acl.output import Row, row_of, rows_of
 from agent.cli.common.client import Api, connect
 from agent.cli.common.flags import GoGroup, api_flags
 from agent.cli.common.installation import host_token
+from agent.cli.common.live_calls import confirm_cut, yes_flag
 from agent.cli.security.agent_tls import TLS
 from agent.cli.setup.invitation import POLICY, POLICY_PATH
 from agent.cli.setup.owners import adopt_running
@@ -13,15 +14,17 @@ from agent.cli.setup.owners import adopt_running
 
 @click.group("host-tokens", cls=GoGroup)
 def host_tokens() -> None:
-    """Manage the tokens that agents obtain for root's commands. They are enabled after `mesh init`."""
+    """Manage the tokens that agents obtain for commands. `mesh init` and `mesh secure` enable them."""
 
 
-def _require_certificates(api: Api) -> None:
-    if not row_of(api.get(TLS))["Required"]:
+def _require_certificates(api: Api) -> Row:
+    if not (tls := row_of(api.get(TLS)))["Required"]:
         api.fail("a host's token follows from its certificate, and certificates are optional; run `mesh secure` first")
+    return tls
 
 
 @host_tokens.command()
+@yes_flag
 @api_flags
 def enable(**_: object) -> None:
     """Give each host a token of its own, and delete the credential that joined hosts share.
@@ -30,12 +33,17 @@ def enable(**_: object) -> None:
     needs no ACL token. Run it in each datacenter.
     """
     api = connect()
-    _require_certificates(api)
+    tls, policy, cuts = _require_certificates(api), api.get_or_none(POLICY_PATH), list[str]()
+    if tls["AdmitsByAddress"] or not (tls["ClientsByToken"] or tls["GeneratedGossipKey"]):
+        cuts.append("joining without a join token, also for a host that returns with an empty disk")
+    if policy:
+        cuts.append(f"the credentials with the policy {POLICY}, and their tokens for services that do not run now")
+    confirm_cut("Enabling host tokens", cuts, "Enable them?")
+    adopt_running(api, confines=True)
     api.put(TLS, body={"Required": True, "ServersByToken": True, "ClientsByToken": True, "HostTokens": True})
     click.echo("Each host now obtains its own token, and DNS on loopback needs none.")
-    adopt_running(api, confines=True)
     click.echo("A service's token now works only while its host owns the name; see `mesh service list`.")
-    if policy := api.get_or_none(POLICY_PATH):
+    if policy:
         policy_id = str(row_of(policy)["ID"])
         for token in rows_of(api.get("/v1/acl/tokens", {"policy": policy_id})):
             links = ("Policies", "Roles", "ServiceIdentities", "NodeIdentities", "TemplatedPolicies")
@@ -46,6 +54,7 @@ def enable(**_: object) -> None:
 
 
 @host_tokens.command()
+@yes_flag
 @api_flags
 def disable(**_: object) -> None:
     """Delete the tokens of all hosts. Commands and DNS then need tokens that you provide."""
@@ -53,5 +62,7 @@ def disable(**_: object) -> None:
     _require_certificates(api)
     if row_of(api.get("/v1/acl/token/self"))["SecretID"] == host_token():
         api.fail("this command would delete its own token; pass a management token with -token-file")
+    cuts = ["commands without a token, and DNS lookups on agents without acl.tokens.dns"]
+    confirm_cut("Disabling host tokens", cuts, "Disable them?")
     api.put(TLS, body={"Required": True, "Force": True, "HostTokens": False})
     click.echo("The tokens of all hosts are deleted.")

@@ -4,7 +4,7 @@ import os
 import re
 import time
 from collections.abc import Callable, Iterator, Mapping, Sequence
-from contextlib import contextmanager
+from contextlib import closing, contextmanager, suppress
 from functools import partial
 from pathlib import Path
 from typing import NoReturn
@@ -18,7 +18,7 @@ from agent.cli.common.flags import API_FLAGS, is_true
 from agent.cli.common.input_errors import input_errors
 from agent.cli.common.platform import IS_LINUX
 from agent.cli.common.signals import ended_by_reader
-from agent.common.http.api_basics import ApiError
+from agent.common.http.api_basics import PROBE_HEADER, ApiError
 from agent.common.http.api_client import TOKEN_HEADER, Client, Params, is_filtered
 from agent.common.parsing.secret_files import parse_secret, read_secret, token_file_warning
 from agent.system.net.blocking_http import CONNECT_TIMEOUT_S, Response, Session, TransportError
@@ -30,9 +30,11 @@ lazy from agent.system.net.external_tls import external_context
 
 # A write may wait for an election (7 s at the server) and `join` for several unreachable addresses.
 _RESPONSE_TIMEOUT_S = 60.0
+_FIND_S = 5.0  # for the agent to name its token's file
+_TOKEN_FILE = "/v1/internal/host-token-file"
 _DATE_ERRORS = (9, 10)  # X509_V_ERR_CERT_NOT_YET_VALID and X509_V_ERR_CERT_HAS_EXPIRED
 
-LOCAL_ADDRESS = API_FLAGS["http-addr"].default  # of the installed agent, the only one that gets the stored token
+LOCAL_ADDRESS = API_FLAGS["http-addr"].default  # the only one that gets the stored token
 
 FIRST_CLIENT = "mesh.client"  # in click's `meta`: the first result of `connect`
 
@@ -181,6 +183,16 @@ class Api:
         finally:
             self._http.timeout_s = former
 
+    @contextmanager
+    def probing(self) -> Iterator[None]:
+        """Keep the requests of a block out of the permissions that ACL mode `warn` records as needed."""
+        is_nested, self._http.headers[PROBE_HEADER] = PROBE_HEADER in self._http.headers, "true"
+        try:
+            yield
+        finally:
+            if not is_nested:
+                del self._http.headers[PROBE_HEADER]
+
     def get(self, path: str, params: Params | None = None) -> Json:
         """Send a GET request and return the decoded JSON response."""
         response = self.call("GET", path, params)
@@ -193,7 +205,8 @@ class Api:
         Return None instead of exiting if the request fails. Also return None if ACLs filtered the response.
         """
         try:
-            response = self.attempt("GET", path, params)
+            with self.probing():
+                response = self.attempt("GET", path, params)
         except CallFailed:
             return None
         return None if is_filtered(response) else self._decode_response(response)
@@ -480,7 +493,7 @@ def http_client(address: str, answer_timeout_s: float, *, prefix: str = "") -> S
     name, _, password = ("" if prefix else read_variable("HTTP_AUTH")).partition(":")
     if name:
         http.authenticate(name, password)
-    if token := given or ("" if prefix else _stored_token(address)):
+    if token := given or ("" if prefix else _stored_token(address, http)):
         http.headers[TOKEN_HEADER] = token
         if not given and not _context_for(address):
             http.before_request = require_installed_agent
@@ -490,11 +503,24 @@ def http_client(address: str, answer_timeout_s: float, *, prefix: str = "") -> S
     return http
 
 
-def _stored_token(address: str) -> str:
-    """Return the ACL token that was stored for this address, by the user or with the installed agent."""
+def _stored_token(address: str, http: Session) -> str:
+    """Return the ACL token that was stored for this address, by the user or with this host's agent."""
     if stored := _context_for(address):
         return stored.get("token", "")
-    return installation.stored_token() if address == LOCAL_ADDRESS else ""
+    if address != LOCAL_ADDRESS:
+        return ""
+    if IS_LINUX and not installation.stored_token():
+        _find_host_token(http)
+    return installation.stored_token()
+
+
+def _find_host_token(http: Session) -> None:
+    """Ask an agent with a data directory of its own where it stores the host's token. Any failure leaves none."""
+    with suppress(TransportError, ValueError), closing(http.send("GET", _TOKEN_FILE, {}, b"", _FIND_S)) as response:
+        response.read()
+        if response.is_success and isinstance(path := response.json(), str) and path.endswith("/host-token"):
+            (user,) = installation.listening_users(http.port)
+            click.get_current_context().meta[installation.OWN_AGENT] = Path(path), user
 
 
 def require_installed_agent(port: int) -> None:

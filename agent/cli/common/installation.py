@@ -1,4 +1,4 @@
-"""The paths of an installed agent, and the ACL tokens that are stored for root's commands."""
+"""The paths of an installed agent, and the ACL tokens that are stored for the commands of root and the agent's user."""
 
 import os
 import socket
@@ -10,17 +10,18 @@ from typing import Final
 import click
 
 from agent.common.parsing.secret_files import read_secret
-from agent.system.systemd.init_system import INSTALLED_DATA_DIR, has_systemd
+from agent.system.systemd.init_system import INSTALLED_CONFIG_DIR, INSTALLED_DATA_DIR, has_systemd
 from mesh.errors import ConfigError
 lazy from agent.system.net.socket_table import listening_sockets
 
-CONFIG_DIR: Final = Path("/etc/mesh.d")
+CONFIG_DIR: Final = Path(INSTALLED_CONFIG_DIR)
 DATA_DIR: Final = Path(INSTALLED_DATA_DIR)
 LOG_FILE: Final = Path("/var/log/mesh/agent.log")  # only without systemd
 UNIT: Final = Path("/etc/systemd/system/mesh.service")  # without the package, which creates CONFIG_DIR
 CREDENTIAL: Final = CONFIG_DIR / "operator/token"  # agents do not read subdirectories
 HOST_TOKEN: Final = DATA_DIR / "host-token"  # the agent writes it
 _TOKEN_BYTES_MAX: Final = 256
+OWN_AGENT: Final = "mesh.own-agent"  # in click's `meta`: the token file and the user of an agent that is not installed
 
 RENEWAL_ADVICE: Final = (
     "run `mesh acl host-tokens enable` on the first server, so that root needs none, or pass a token with -token-file"
@@ -40,10 +41,17 @@ def stored_token() -> str:
 
 def host_token() -> str:
     """Return the host's own ACL token, or "". Its folder belongs to the agent's user, so root follows no link there."""
+    path, user = _own_agent() or (HOST_TOKEN, None)
     if sys.platform == "linux":
-        with suppress(OSError, ValueError), open(os.open(HOST_TOKEN, os.O_NOFOLLOW | os.O_NONBLOCK), "rb", 0) as file:
-            return (file.read(_TOKEN_BYTES_MAX) or b"").decode("ascii").strip()
+        with suppress(OSError, ValueError), open(os.open(path, os.O_NOFOLLOW | os.O_NONBLOCK), "rb", 0) as file:
+            if user in (None, os.fstat(file.fileno()).st_uid):  # an agent must not get the file of another user
+                return (file.read(_TOKEN_BYTES_MAX) or b"").decode("ascii").strip()
     return ""
+
+
+def _own_agent() -> tuple[Path, int] | None:
+    context = click.get_current_context(silent=True)
+    return context.meta.get(OWN_AGENT) if context else None
 
 
 def unknown_stored_token() -> tuple[str, str]:
@@ -59,7 +67,7 @@ def offline_advice() -> str:
     if needs_root():
         return "that the servers run; as root, commands can read this agent without them"
     if stored_token():
-        return "that the servers run; root's own token needs none, once `mesh acl host-tokens enable` has provided it"
+        return "that the servers run; the host's own token, from `mesh acl host-tokens enable`, needs none"
     return (
         "that the servers run and that -retry-join lists them, or use the agent's recovery token "
         "(acl.tokens.agent_recovery), which needs no server"
@@ -81,12 +89,14 @@ def listening_users(port: int) -> set[int]:
 
 def agent_users() -> set[int]:
     """Return the IDs of the users that can read the agent's secrets anyway: root, and the data directory's owner."""
+    if own := _own_agent():
+        return {own[1]}
     return {0, DATA_DIR.stat().st_uid} if DATA_DIR.exists() else {0}
 
 
 def needs_root() -> bool:
     """Return whether an agent is installed, and this user could not read its stored token."""
-    return CONFIG_DIR.is_dir() and os.geteuid() != 0
+    return CONFIG_DIR.is_dir() and os.geteuid() != 0 and not _own_agent()
 
 
 def start_advice() -> str:

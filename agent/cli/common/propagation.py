@@ -77,7 +77,7 @@ def wait_for_proxies(api: Api) -> bool:
     if not wait_s:
         return False
     try:
-        with api.timeout(wait_s + _RESPONSE_S):
+        with api.timeout(wait_s + _RESPONSE_S), api.probing():
             response = api.attempt("GET", "/v1/mesh/propagation", {"timeout": f"{wait_s:f}s"})
     except CallFailed as error:
         click.echo(f"Warning: the change is stored, but not confirmed: {error}", err=True)

@@ -11,10 +11,13 @@ from typing import NamedTuple
 
 import click
 
+from agent.cli.acl.enforcement import confirm_enforcement, left_hosts
 from agent.cli.acl.output import row_of
 from agent.cli.common.client import Api, CallFailed, Json, connect
 from agent.cli.common.flags import GoCommand, api_flags
+from agent.cli.common.live_calls import confirm_cut, yes_flag
 from agent.cli.security.agent_tls import ACL_MODE, TLS, acl_summary, rows_of, uncertified_agents
+from agent.cli.setup.owners import adopt_running
 from agent.common.http.api_client import Params
 
 KEYRING = "/v1/operator/keyring"
@@ -138,18 +141,23 @@ def _renew(api: Api, renewal: _Renewal, *, self_signed: bool = False) -> None:
 @click.command("secure", cls=GoCommand)
 @click.option("-keep-secrets", is_flag=True, help="Do not replace the service CA's root or the gossip keys.")
 @click.option("-enforce", is_flag=True, help="Also enforce ACLs, with default deny. For a cluster without users yet.")
+@yes_flag
 @api_flags
 def secure(*, keep_secrets: bool, enforce: bool = False, **_: object) -> None:
     """Harden the cluster: require agent certificates and server join tokens, renew secrets, and turn on ACLs.
 
     Without -enforce, ACLs are left in warn mode and are NOT enforced: only acl permissions are checked.
-    The management token is printed to standard output, once. The command checks its preconditions first. If it is
-    interrupted, run it again with that token.
+    Each host keeps its services, and gets a token of its own, with which DNS on loopback keeps working.
+
+    The management token is printed to standard output, once. The command first checks its preconditions, lists what
+    it cuts, and asks on a terminal. If it is interrupted, run it again with that token.
     """
     api = connect()
+    click.get_current_context().with_resource(api.probing())  # its caller may have no token yet
     progress = _UNCHANGED
     try:
-        mode = _acl_mode(api)
+        acls = _get(api, ACL_MODE)
+        mode = acls["Mode"]
         if mode == "deny" and not _may_write(api, "acl"):
             if not _bootstrap(api):  # until there is a token, this cluster permits nothing else
                 raise _needs_token("ACLs are enforced, so `mesh secure`")
@@ -159,10 +167,15 @@ def secure(*, keep_secrets: bool, enforce: bool = False, **_: object) -> None:
         # ServersByToken is set after the renewal, so it shows that an earlier run got that far.
         renews = not keep_secrets and not (tls["Required"] and tls["ServersByToken"] and mode != "off")
         renewal = _plan_renewal(api, tls, otherwise="-keep-secrets", keeps_generated_key=True) if renews else None
+        confirm_cut("Securing the cluster", _cuts(tls, renewal), "Secure it?")
+        enforces = enforce and (mode, acls["DefaultPolicy"]) != ("deny", "deny")
+        if enforces:
+            confirm_enforcement(api, acls, enables_host_tokens=mode != "deny")
         if mode == "off":
             api.attempt("PUT", ACL_MODE, body={"Mode": "warn"})
             progress = "ACLs are in warn mode and NOT enforced. Nothing else was changed."
-        if mode != "deny" and not _may_write(api, "acl") and not _bootstrap(api) and enforce:
+        is_manager = mode == "deny" or _may_write(api, "acl") or _bootstrap(api)
+        if enforce and not is_manager:
             raise _needs_token("`mesh secure -enforce`")
         progress = "`mesh secure` did not finish. Run it again, with the management token in MESH_HTTP_TOKEN."
         api.attempt("PUT", TLS, body={"Required": True})
@@ -175,11 +188,27 @@ def secure(*, keep_secrets: bool, enforce: bool = False, **_: object) -> None:
             )
         api.attempt("PUT", TLS, body={"Required": True, "ServersByToken": True})
         _print_progress("==> New servers need a join token; `mesh join-token create` makes one.")
+        # A cluster that enforces ACLs already has chosen its own tokens for DNS and for commands.
+        enables_host_tokens = is_manager and mode != "deny" and not tls["HostTokens"]
+        if enforces or enables_host_tokens:
+            adopt_running(api, err=True)
+        if enables_host_tokens:
+            api.attempt("PUT", TLS, body={"Required": True, "HostTokens": True})
+            _print_progress("==> Each host obtains a token of its own, and DNS on loopback needs none.")
         if enforce:
             api.attempt("PUT", ACL_MODE, body={"Mode": "deny", "DefaultPolicy": "deny"})
         _print_progress(f"\n{acl_summary(_get(api, ACL_MODE))}")
     except CallFailed as error:
         api.fail(f"{error}\n{progress}")
+
+
+def _cuts(tls: dict[str, Json], renewal: _Renewal | None) -> list[str]:
+    cuts = []
+    if tls["AdmitsByAddress"]:
+        cuts.append("joining by an address or an approval, also for a host that returns with an empty disk")
+    if renewal and renewal.gossip_keys and (left := left_hosts(tls)):
+        cuts.append(f"the return of {left}, which would lack the new gossip key; start them, or use -keep-secrets")
+    return cuts
 
 
 def _acl_mode(api: Api) -> Json:

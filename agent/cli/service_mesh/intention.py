@@ -219,7 +219,7 @@ def check(*, source: str, destination: str, output_format: str = "pretty", **_: 
         text = f"some HTTP requests are allowed by an L7 intention. `{rules}` shows its permissions"
         click.echo(printable(f"Note: {text}, and `{command}` checks one request"), err=True)
     if not is_allowed:
-        with suppress(CallFailed):  # the note is optional
+        with suppress(CallFailed), api.probing():  # the note is optional
             (column,) = api.attempt(
                 "POST", "/v1/connect/matrix", body={"Sources": [], "Destinations": [destination]}
             ).json()
@@ -243,7 +243,7 @@ def _explanation(api: Api, pair: dict[str, str]) -> dict[str, Any]:
     intentions. Return {} if none exists or the request fails.
     """
     if any(stored_specs(api, kind) for kind in ("AuthorizationPolicy", "ServiceEntry")):
-        with suppress(CallFailed):
+        with suppress(CallFailed), api.probing():
             return dict(api.attempt("POST", "/v1/resources/explanation", pair).json())
     return {}
 

@@ -47,12 +47,19 @@ _DROP_IN: Final = Path("/etc/systemd/system/mesh.service.d/gateway-ports.conf")
 _DROP_IN_TEXT: Final = (
     "[Service]\nAmbientCapabilities=CAP_NET_BIND_SERVICE\nCapabilityBoundingSet=CAP_NET_BIND_SERVICE\n"
 )
+_WITHOUT_ROOT: Final = {
+    "init": "run `mesh agent -server -bootstrap-secure -data-dir DIR`",
+    "join": "pass the token to `mesh agent -join-token TOKEN -data-dir DIR`",
+    "service add": "register the service over the HTTP API, with a token from `mesh service token`",
+    "operator raft recover": "list the surviving servers in raft/peers.json in their data directories",
+}
 
 
 def require_root() -> None:
-    require_linux(click.get_current_context().command_path.partition(" ")[2])
+    require_linux(command := click.get_current_context().command_path.partition(" ")[2])
     if os.geteuid():
-        raise Refused(f"`{click.get_current_context().command_path}` needs root; run it with sudo")
+        other = f". Without root, {_WITHOUT_ROOT[command]}" if command in _WITHOUT_ROOT else ""
+        raise Refused(f"`{click.get_current_context().command_path}` needs root; run it with sudo{other}")
 
 
 def connect_here() -> Api:

@@ -65,7 +65,7 @@ def unprepared_peers(api: Api, service: str, callers: Iterable[str]) -> Iterator
 
 
 def _members(api: Api) -> list[dict[str, Any]]:
-    with suppress(CallFailed):  # `mesh redirect-traffic` needs no agent
+    with suppress(CallFailed), api.probing():  # `mesh redirect-traffic` needs no agent
         return list(api.attempt("GET", "/v1/agent/members").json())
     return []
 

@@ -80,13 +80,13 @@ def owners_by_name(api: Api) -> dict[str, list[str]]:
     return {str(one["Name"]): [*map(str, nodes)] for one in found if isinstance(nodes := one["Nodes"], list)}
 
 
-def adopt_running(api: Api, *, confines: bool = False) -> None:
+def adopt_running(api: Api, *, confines: bool = False, err: bool = False) -> None:
     """Make each host an owner of what it runs, and print the new names. See AdoptNamesCall for `confines`."""
     added = api.put(f"{_PATH}/adopt", {"confine": "true"} if confines else None)
     assert isinstance(added, dict)
     for node, names in added.items():
         assert isinstance(names, list)
-        click.echo(printable(f"{node} owns {', '.join(map(str, names))}"))
+        click.echo(printable(f"{node} owns {', '.join(map(str, names))}"), err=err)
 
 
 def _by_node(_context: click.Context, _parameter: click.Parameter, given: tuple[str, ...]) -> dict[str, list[Json]]:

@@ -284,10 +284,10 @@ def create_token(*, name: str, callers: list[str], **_: object) -> None:
 
     The token may write only that service and its sidecar, and read the catalog.
 
-    Unless the application registers itself, prefer `mesh service add`, which creates the token too.
+    Run it as root or as the agent's user. After `mesh init` or `mesh join`, `mesh service add` creates the token too.
     """
     with transaction(dry_run=False) as changes:
-        api = local_agent.connect_here()
+        api = connect()
         claimed = _claim(changes, api, name, {})
         if not (token := _token(changes, api, name, {}, "")):
             raise Refused("ACLs are off in this cluster, so the application needs no token")

@@ -1,4 +1,4 @@
-"""This host's own ACL token (see `mesh.acl.host_tokens`), which the agent stores for root's commands."""
+"""This host's own ACL token (see `mesh.acl.host_tokens`), which the agent stores for its user's and root's commands."""
 
 import hmac
 import logging
@@ -60,6 +60,10 @@ class HostToken:
         self._stored_secret = self.secret
         if self.secret:
             self.is_known.set()
+
+    def file(self) -> str:
+        """Return the absolute path of the stored token, or "" if there is none."""
+        return str(self._path.absolute()) if self._path and self._stored_secret else ""
 
     def set_offline_names(self, names: Set[str]) -> None:
         """Set the names that the token may run while no server responds."""

@@ -11,7 +11,6 @@ from msgspec.structs import replace
 
 from mesh.acl.authorizer import AclAuthorizer
 from mesh.acl.secrets import HIDDEN
-from mesh.acl.usage import Recording
 from mesh.authz.edges import ObservedListener
 from mesh.authz.observed import OVERFLOW_PATH, merge_listeners
 from mesh.proxy.telemetry.target_report import TargetReport
@@ -31,8 +30,7 @@ def visible_listeners(
     To see them, the caller needs `agent:write` on the node, or `service:write` or `intention:write` on the service.
     `node` is the node on which the traffic was recorded, or "" if the data may come from any node.
     """
-    if isinstance(authorizer, Recording):  # warn mode; asking would make `mesh acl suggest` propose write permissions
-        return tuple(listeners)
+    authorizer = authorizer.unrecorded
     may_tap = authorizer.allows("agent", "write", node) if node else authorizer.allows_all("agent", "write")
     return tuple(
         one if may_tap or not one.http or _may_control(authorizer, one.service) else _without_paths(one)
@@ -68,11 +66,7 @@ def _for_readers(row: RouteCounts) -> RouteKey:
 
 
 def _sees_paths(authorizer: AclAuthorizer, service: str) -> bool:
-    return (
-        isinstance(authorizer, Recording)
-        or authorizer.allows_all("agent", "write")
-        or _may_control(authorizer, service)
-    )
+    return authorizer.unrecorded.allows_all("agent", "write") or _may_control(authorizer.unrecorded, service)
 
 
 def _without_paths(listener: ObservedListener) -> ObservedListener:

@@ -27,6 +27,7 @@ from mesh.model.query import (
     ListServices,
     ReadQuery,
 )
+from mesh.model.security.acl import AclToken
 from mesh.model.slices import Sliced
 from mesh.state import queries
 from mesh.state.store import Store
@@ -34,6 +35,7 @@ from mesh.wire import encode
 lazy from agent.cluster.state import permissions
 lazy from agent.cluster.state.server_only import deny_if_server_only
 lazy from mesh.acl.admission import command_to_append
+lazy from mesh.acl.granted_namespaces import authorizer_of
 lazy from mesh.rules.gateways.resource_access import require_redirects, without_resources
 lazy from mesh.rules.gateways.site_access import require_backends
 lazy from mesh.state.screening import failed_transaction
@@ -123,6 +125,11 @@ class Guard:
         """
         query = self._store.prepared_queries.rows.get(principal.prepared) if principal.prepared else None
         return principal if query is None else Principal(query.token)
+
+    def permissions_of(self, datacenter: str, accessor: str) -> AclAuthorizer:
+        """Return the permissions of the token with this accessor ID, or none if it does not exist."""
+        token = self._store.acl.rows.get(("token", accessor))
+        return authorizer_of(self._store.acl, datacenter, token) if isinstance(token, AclToken) else _UNKNOWN
 
     def is_local(self, principal: Principal) -> bool:
         """Return True if the caller's ACL token is a local token, which is valid only in this datacenter."""

@@ -3,18 +3,27 @@
 Permissions are recorded while the cluster's ACL mode is `warn`, in which they are checked but not enforced.
 """
 
+from collections.abc import Awaitable, Callable
+from functools import cache
 from typing import NoReturn, Protocol
 
 import trio
 
-from agent.common.rpc.calls import Call, UsageGatherCall, UsageReportCall
+from agent.common.rpc.calls import IS_PROBE, Call, UsageGatherCall, UsageReportCall
 from agent.system.tasks.ticks import poll_on_ticks
-from mesh.acl.usage import Usage, UsageRecord, merge_records
+from mesh.acl.authorizer import AclAuthorizer
+from mesh.acl.usage import Usage, UsageRecord, merge_records, with_current_rules
 from mesh.errors import MeshError
 
 REPORT_S = 2.0
 REPEAT_S = 60.0  # resend even if unchanged, in case the leader has changed
 AGENTS_MAX = 10_000
+
+
+async def as_probe[T](work: Awaitable[T]) -> T:
+    """Await work that only adds warnings or details to a response, without recording its permissions as needed."""
+    with IS_PROBE.set(True):
+        return await work
 
 
 class Servers(Protocol):
@@ -26,7 +35,9 @@ class Servers(Protocol):
 class UsageCollector:
     """The leader's in-memory collection of the agents' reports of used ACL permissions. A new leader starts empty."""
 
-    def __init__(self) -> None:
+    def __init__(self, permissions_of: Callable[[str], AclAuthorizer]) -> None:
+        """Create the collection. `permissions_of` returns the current permissions of a token, by its accessor ID."""
+        self._permissions_of = permissions_of
         self._of: dict[str, tuple[UsageRecord, ...]] = {}
 
     async def take(self, call: UsageReportCall) -> None:
@@ -35,8 +46,9 @@ class UsageCollector:
             self._of[call.node] = call.notes
 
     async def gather(self, _: UsageGatherCall) -> tuple[UsageRecord, ...]:
-        """Return the used ACL permissions that all agents have reported, merged into one list."""
-        return merge_records(note for notes in self._of.values() for note in notes)
+        """Return the used ACL permissions that all agents have reported, merged, and decided by the current rules."""
+        notes, permissions_of = (note for notes in self._of.values() for note in notes), cache(self._permissions_of)
+        return merge_records(with_current_rules(note, permissions_of(note.accessor)) for note in merge_records(notes))
 
 
 async def report(servers: Servers, usage: Usage, node: str) -> None:

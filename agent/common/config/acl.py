@@ -34,3 +34,4 @@ class Acl(msgspec.Struct, frozen=True, kw_only=True):
     enable_token_persistence: bool = False
     tokens: AclTokens = AclTokens()
     lacks_default_policy: bool = False  # the configuration enables ACLs without setting `default_policy`
+    secures_new_cluster: bool = False  # `bootstrap_secure` without `enabled`: deny requests and calls from the start

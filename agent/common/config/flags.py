@@ -28,6 +28,7 @@ FLAGS: tuple[Flag, ...] = (
     Flag("bind", "bind_addr", "Bind address for gossip and server RPC."),
     Flag("bootstrap", "bootstrap", "Same as -bootstrap-expect=1."),
     Flag("bootstrap-expect", "bootstrap_expect", "Number of servers to wait for before the first election."),
+    Flag("bootstrap-secure", "bootstrap_secure", "Start a new cluster that needs join tokens and ACL tokens."),
     Flag("check_output_max_size", "check_output_max_size", "Maximum stored size of a health check's output, in bytes."),
     Flag("client", "client_addr", "Bind address for the HTTP and DNS interfaces."),
     Flag("data-dir", "data_dir", "Directory for the agent's state."),

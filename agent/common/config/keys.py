@@ -238,7 +238,8 @@ KEYS: dict[str, Key] = {
     ),
     "bootstrap_secure": Key(
         "boolean",
-        "A new cluster requires agent certificates, and join tokens for new agents, from its start. Needs `bootstrap`.",
+        "Like `bootstrap`, for a cluster that requires agent certificates and join tokens from its start. Unless "
+        "`acl.enabled` is set, it also enforces ACLs and denies calls by default. An existing cluster does not change.",
         "bootstrap_secure",
     ),
     "check": Key("definition", "A health check of this node, in the format of `/v1/agent/check/register`."),

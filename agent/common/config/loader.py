@@ -168,6 +168,8 @@ def _build(
             raise given.error("bootstrap", "cannot be combined with a bootstrap_expect other than 1")
         values["bootstrap_expect"] = 1
         given.origins["bootstrap_expect"] = given.origins["bootstrap"]
+    if values.get("bootstrap_secure") and "bootstrap_expect" not in values:
+        values["bootstrap_expect"], given.origins["bootstrap_expect"] = 1, given.origins["bootstrap_secure"]
     if "non_voting_server" in values:
         if values.setdefault("read_replica", values["non_voting_server"]) != values["non_voting_server"]:
             raise given.error("non_voting_server", "contradicts read_replica, its newer name; remove one of them")
@@ -445,6 +447,8 @@ def acl_settings(given: RawSettings, acl: Acl) -> Acl:
         notice(str(given.error("acl_datacenter", text)))
     if acl.enabled and "acl.default_policy" not in given.values:
         acl = msgspec.structs.replace(acl, lacks_default_policy=True)
+    if acl.enabled is None and given.values.get("bootstrap_secure"):
+        acl = msgspec.structs.replace(acl, secures_new_cluster=True)
     tokens = given.values.get("acl.tokens")
     return msgspec.structs.replace(acl, tokens=_tokens(given, tokens)) if isinstance(tokens, Mapping) else acl
 

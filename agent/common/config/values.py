@@ -12,6 +12,7 @@ from agent.common.config.documents import RawDefinition
 from agent.common.config.join_lookups import JoinLookup
 from agent.common.telemetry.names import CODE_PREFIX
 from agent.system.logs.targets import LogFile
+from agent.system.systemd.init_system import INSTALLED_CONFIG_DIR, INSTALLED_DATA_DIR
 from mesh.dns.settings import DnsSettings
 from mesh.gossip.config import DEV, LAN, WAN, GossipConfig
 from mesh.model.autopilot import AutopilotConfig
@@ -323,6 +324,11 @@ class AgentConfig(msgspec.Struct, frozen=True, kw_only=True):
     def raft_folder(self) -> Path | None:
         """The directory for a server's Raft log, vote and snapshots, or None if they stay in memory."""
         return Path(self.data_dir) / "raft" if self.data_dir else None
+
+    @property
+    def is_installed(self) -> bool:
+        """True if the agent has the directories of `mesh init` and `mesh join`, so root's commands can manage it."""
+        return self.data_dir == INSTALLED_DATA_DIR and Path(INSTALLED_CONFIG_DIR) in self.sources
 
     @property
     def own_intention_policy(self) -> DefaultPolicy | None:

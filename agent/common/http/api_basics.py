@@ -8,6 +8,7 @@ from mesh.errors import MeshError, Position
 
 # Mesh's own commands and checks must notice an outage, so they accept no last known result.
 UNCACHED: Final = {"cache-control": "must-revalidate"}
+PROBE_HEADER: Final = "x-mesh-probe"  # on a request that needs no permission from `mesh acl suggest`
 
 
 class ApiError(MeshError):

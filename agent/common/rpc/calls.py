@@ -74,6 +74,8 @@ class Origin(msgspec.Struct, frozen=True, array_like=True):
 
 ORIGIN: Final[ContextVar[Origin | msgspec.UnsetType]] = ContextVar("origin", default=msgspec.UNSET)
 """The HTTP request that the current task serves, if any."""
+IS_PROBE: Final = ContextVar("is_probe", default=False)
+"""True while the task serves a request that its command can do without. ACL mode `warn` does not record that."""
 
 
 class Principal(msgspec.Struct, frozen=True):
@@ -90,6 +92,7 @@ class Principal(msgspec.Struct, frozen=True):
     agent: str = ""
     prepared: str = ""
     origin: Origin | msgspec.UnsetType = msgspec.UNSET
+    is_probe: bool | msgspec.UnsetType = msgspec.UNSET  # see IS_PROBE
 
     def __repr__(self) -> str:  # omits the secret
         return f"Principal(has_token={bool(self.token)}, agent={self.agent!r}, prepared={self.prepared!r})"
@@ -109,6 +112,8 @@ class Call[QueryResultT_co](msgspec.Struct, frozen=True, kw_only=True):
 
     def said_by(self, speaker: Principal) -> Self:
         """Return a copy of the call with `speaker` as its principal."""
+        if speaker.token is not None and IS_PROBE.get():
+            speaker = replace(speaker, is_probe=True)
         return replace(self, speaker=msgspec.UNSET if speaker == OWN else speaker)
 
     @property

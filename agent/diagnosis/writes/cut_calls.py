@@ -10,6 +10,7 @@ import trio
 from agent.cluster.state.backends.server_calls import Datacenter
 from agent.cluster.state.chain_check import offload, stored_entries
 from agent.cluster.state.intention_default import DefaultAllow, is_allowed_by_default
+from agent.cluster.state.usage_reports import as_probe
 from agent.common.http.messages import ApiRequest
 from agent.common.rpc.calls import EdgesGatherCall, ListPairsCall
 from agent.diagnosis.located import Located
@@ -53,7 +54,7 @@ class CutCalls:
         self, request: ApiRequest, proposal: Proposal, *, are_settings_stated: bool = False
     ) -> list[str]:
         """Return the warnings for a proposal that is not stored yet. `lifted_restrictions` has the last argument."""
-        cuts = *await self._denied(request, proposal), *await self.blocked_egress(request, proposal)
+        cuts = *await as_probe(self._denied(request, proposal)), *await self.blocked_egress(request, proposal)
         return [*await self._lifted(proposal, are_settings_stated=are_settings_stated), *dict.fromkeys(cuts)]
 
     async def blocked_egress(self, request: ApiRequest, proposal: Proposal) -> list[str]:

@@ -134,9 +134,8 @@ class ProxyOwners:
         tenant = self._state.tenants.get(fold(service.service_id))
         if service.kind == SIDECAR_KIND and not (tenant and tenant.has_namespace):
             return
-        if not authorizer.allows_all("service", "write") and not self._state.tokens.is_registrant(
-            service.service_id, token
-        ):
+        is_registrant = self._state.tokens.is_registrant(service.service_id, token)
+        if not (is_registrant or authorizer.allows_all("service", "write")):
             raise PermissionDenied(
                 f"Permission denied: to take over {service.service_id}, use the token that registered it, or one with "
                 "service:write on all services"

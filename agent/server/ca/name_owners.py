@@ -19,9 +19,12 @@ from mesh.acl.owners import FORMER, NAMES_MAX, checked_names, covers, name_of, o
 from mesh.ca.holders import WHOLE_HOST
 from mesh.ca.signed_names import SignedNames
 from mesh.errors import LimitExceeded, MeshError, PermissionDenied, Refused
+from mesh.model.catalog import Service
+from mesh.model.check import SERF_HEALTH_ID
 from mesh.model.command import AclDelete, AclSet, Command, CommandResult, Deregister, LabelCallersSet, Rejected
 from mesh.model.config.sites import SITE
 from mesh.model.host_workloads import PROJECT_KEY
+from mesh.model.kubernetes_services import is_from_kubernetes
 from mesh.model.remote.remotes import SIDECAR_SUFFIX
 from mesh.model.reserved import is_server_service
 from mesh.model.security.acl import AclOwner, HostScope
@@ -268,17 +271,25 @@ class NameOwners:
         return f", and its certificates for that name {f'stay valid, because {reason}' if reason else 'are revoked'}"
 
     async def adopt(self, call: AdoptNamesCall) -> dict[str, tuple[str, ...]]:
-        """Make each host an owner of what it runs, and return the names that are new to it."""
-        added = {}
+        """Make each host an owner of what it runs, store its instances, and return the names that are new to it."""
+        added, catalog = {}, self._store.catalog
         async with self._turn():
-            for node in sorted(self._store.agent_keys.rows):
+            agents = (node for node in catalog.nodes if (node, fold(SERF_HEALTH_ID)) in catalog.checks)
+            for node in sorted({*self._store.agent_keys.rows, *agents}):
                 row = owner_row(self._store.acl, node)
-                if names := set(filter(owners.is_ownable, running_names(self._store, node))) - owned(row):
-                    await self._store_row(with_names(row, granted=names))
+                names = set(filter(owners.is_ownable, running_names(self._store, node))) - owned(row)
+                await self._store_row(replace(with_names(row, granted=names), adopted=row.adopted | self._run_by(node)))
+                if names:
                     added[node] = tuple(sorted(names))
+                await trio.lowlevel.checkpoint()
             if call.confines and self._store.acl.mode.default == "deny":
                 await self._confine()
         return added
+
+    def _run_by(self, node: str) -> dict[str, Service]:
+        catalog = self._store.catalog
+        instances = {key: catalog.services[node, key] for key in catalog.service_keys_on(node)}
+        return {key: one for key, one in instances.items() if not (is_from_kubernetes(one) or is_server_service(key))}
 
     async def _confine(self) -> None:
         for node, token in tuple(confined_tokens(self._store.acl)):

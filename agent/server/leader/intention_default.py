@@ -35,16 +35,19 @@ class IntentionDefaultKeeper:
         *,
         own: IntentionAction | None,
         peers: Callable[[], Iterable[str]],
+        denies_at_first: bool = False,
     ) -> None:
         """Create the task. `own` is the default intention policy in this server's configuration, or None if unset.
 
-        `peers` is a function that returns the node IDs of the other Raft servers.
+        `peers` is a function that returns the node IDs of the other Raft servers. With `denies_at_first`, a new cluster
+        starts with deny unless `own` is set.
         """
         self._store = store
         self._commit = commit
         self._servers = servers
         self._pool = pool
         self._own = own
+        self._denies_at_first = denies_at_first and own is None
         self._peers = peers
         self._once = OnceLog(_LOG)
 
@@ -70,6 +73,8 @@ class IntentionDefaultKeeper:
         settings = [self._own, *(peer.intention_policy for peer in peers if peer is not None)]
         if self._store.replicas.state.denies_by_default:
             settings.append("deny")  # the primary datacenter's
+        if self._denies_at_first and not self._store.cluster_id:
+            settings.append("deny")
         is_complete = all(peer is not None for peer in peers)
         wanted = cluster_default(stored, settings, is_complete=is_complete)
         if stored != "deny" or wanted == "deny":

@@ -32,6 +32,8 @@ _NO_LONGER = (
 
 def first_mode(config: Acl) -> AclMode:
     """Return a new cluster's ACL mode (`deny` if `acl.enabled` is set, else `off`) and default ACL policy."""
+    if config.secures_new_cluster:
+        return AclMode("deny", "deny")
     return AclMode("deny" if config.enabled else "off", config.default_policy, is_of_file=True)
 
 
@@ -111,13 +113,16 @@ class TokenKeeper:
                 logged = str(error)
                 await trio.sleep(SETTLE_INTERVAL_S if isinstance(error, NoLeader) else RETRY_INTERVAL_S)
 
+    def _is_enabled(self) -> bool:
+        return self._config.enabled or (self._config.secures_new_cluster and not self._store.cluster_id)
+
     def _due(self) -> Iterator[Change]:
         table, wanted = self._store.acl, self._config
         mode = table.mode
         # A leader whose file sets no default policy must not replace the cluster's deny with the built-in allow.
         differs = mode.is_of_file and not wanted.lacks_default_policy and mode.default != wanted.default_policy
         is_new = not mode.create_index or differs
-        if wanted.enabled and is_new:
+        if is_new and self._is_enabled():
             yield AclModeSet(first_mode(wanted), mode.modify_index)
         elif mode.mode == "off":
             return
@@ -143,7 +148,7 @@ class TokenKeeper:
         allow another bootstrap by writing the reset index to the file `acl-bootstrap-reset` in the leader's data
         directory.
         """
-        if self._config.enabled and key_of(ANONYMOUS) not in self._store.acl.rows:  # `run` is writing the first rows
+        if self._is_enabled() and key_of(ANONYMOUS) not in self._store.acl.rows:  # `run` is writing the first rows
             await self.begun()
             if not self._has_begun.is_set():
                 raise NoLeader("the leader has not initialized ACLs yet; try again")

@@ -28,6 +28,7 @@ from agent.common.config.interfaces import place_of_peer
 from agent.common.rpc.caller import UNKNOWN, Caller
 from agent.common.rpc.calls import (
     CALLS,
+    IS_PROBE,
     OWN,
     RPC_TIMEOUT_S,
     ApplyCall,
@@ -184,7 +185,7 @@ class ServerBackend(RpcBackend):
         self.answer(StatusCall, self._status)
         self.answer(EdgesPollCall, edges.poll)
         self.answer(EdgesGatherCall, partial(self._gather_edges, edges))
-        usage = UsageCollector()
+        usage = UsageCollector(partial(guard.permissions_of, datacenter))
         self.answer(UsageReportCall, usage.take)
         self.answer(UsageGatherCall, usage.gather)
         self.answer(EventCall, pools.tell)
@@ -437,7 +438,8 @@ class ServerBackend(RpcBackend):
                 call = replace(call, source=caller.host, place=place_of_peer(caller.host))
             elif isinstance(call, TrustCall):
                 call = replace(call, is_anonymous=not caller.datacenter)
-        return await self._handle_call(call)
+        with IS_PROBE.set(bool(call.asker.is_probe)):
+            return await self._handle_call(call)
 
     async def _handle_call(self, call: Call[object]) -> bytes:
         if isinstance(call, ReadCall) and call.part.result_id:

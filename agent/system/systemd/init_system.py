@@ -3,6 +3,7 @@
 from pathlib import Path
 
 INSTALLED_DATA_DIR = "/var/lib/mesh"  # of the agent that `mesh init` or `mesh join` sets up
+INSTALLED_CONFIG_DIR = "/etc/mesh.d"
 
 
 def has_systemd() -> bool:

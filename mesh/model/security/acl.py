@@ -5,6 +5,7 @@ from typing import Literal, NamedTuple, assert_never
 
 import msgspec
 
+from mesh.model.catalog import Service
 from mesh.model.security.users import User
 from mesh.names import fold
 
@@ -197,6 +198,7 @@ class AclOwner(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     lost: tuple[str, ...] = ()  # the names that were revoked from a server, which may use any other
     projects: dict[str, str] = {}  # the Compose project from which each name is derived
     upstreams: dict[str, tuple[str, ...]] = {}  # the targets in each service's label `mesh.upstreams`
+    adopted: dict[str, Service] = {}  # by folded ID: the instances that its agent may register again without a token
 
 
 class Registrants(msgspec.Struct, frozen=True, kw_only=True):

@@ -51,8 +51,10 @@ def require_key_permission(authorizer: AclAuthorizer, proxy: Service, ref: Crede
         return "any"
     secret, namespace = f"{ACL_PREFIX}{ref.namespace}/secret/{ref.name}", meta_namespace((proxy.meta,))
     gateway = f"{ACL_PREFIX}{namespace}/gateway/{short_name(proxy.service, namespace)}"
-    if not authorizer.allows("service", "write", secret) and authorizer.allows("service", "write", gateway):
-        return "gateway"
+    if not authorizer.actual.allows("service", "write", secret) and authorizer.actual.allows(
+        "service", "write", gateway
+    ):
+        return "any" if authorizer.unrecorded.allows("service", "write", secret) else "gateway"
     authorizer.require("service", "write", secret)
     return "any"
 

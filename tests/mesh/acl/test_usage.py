@@ -1,11 +1,19 @@
 """What is remembered of callers while a cluster only warns, and the policy that comes of it."""
 
-from mesh.acl.authorizer import AclAuthorizer
+from mesh.acl.authorizer import ALLOW_ALL, AclAuthorizer
+from mesh.acl.commands import require_write
+from mesh.acl.entries import may_read
 from mesh.acl.rules import read_rules
+from mesh.acl.secrets import shown_check
 from mesh.acl.suggestion import SINGLE_NAMES_MAX, least_rules
 from mesh.acl.text import rules_text
-from mesh.acl.usage import NAMES_MAX, NOTES_MAX, Usage, merge_records
+from mesh.acl.usage import NAMES_MAX, NOTES_MAX, Usage, merge_records, with_current_rules
+from mesh.model.catalog import Service
+from mesh.model.check import Check, CheckDefinition
+from mesh.model.command import Deregister
 from mesh.model.security.acl import Rule
+from mesh.state.store import Store
+from mesh.subscriptions.propagation import require_writer
 
 ALLOWED = AclAuthorizer([Rule("key", "a/", is_prefix=True, level="read")], accessor="app")
 
@@ -20,11 +28,40 @@ def used(*uses: tuple[str, str, str]) -> Usage:
 def test_warn_mode_allows_all_but_token_operations_and_marks_would_be_denials():
     usage = used(("key", "read", "a/b"), ("key", "read", "a/b"), ("key", "write", "a/b"), ("acl", "read", ""))
     found = [(note.resource, note.access, note.name, note.refused, note.count) for note in usage.notes()]
-    assert found == [
-        ("acl", "read", "", True, 1), ("key", "read", "a/b", False, 2), ("key", "write", "a/b", True, 1),
-    ]  # fmt: skip
+    assert found == [("key", "read", "a/b", False, 2), ("key", "write", "a/b", True, 1)]
     usage.recording(ALLOWED).require("operator", "write")
     assert usage.recording(ALLOWED).allows_tree("z")
+
+
+def test_a_probe_gets_the_decision_of_warn_mode_and_is_not_recorded():
+    usage = Usage()
+    probe = usage.recording(ALLOWED).unrecorded
+    assert (probe.allows("key", "write", "b"), probe.allows("acl", "write")) == (True, False)
+    assert ALLOWED.unrecorded is ALLOWED
+    of_probe = Usage(is_probe=lambda: True)
+    of_probe.recording(ALLOWED).require("operator", "read")
+    assert usage.notes() == of_probe.notes() == ()
+
+
+def test_a_write_permission_that_a_request_can_do_without_is_not_recorded():
+    usage = Usage()
+    caller, store = usage.recording(ALLOWED), Store()
+    store.catalog.services["n1", "web"] = Service("web", "web")
+    check = Check("n1", "c", "c", service_id="web", service_name="web", definition=CheckDefinition(body="secret"))
+    assert shown_check(caller, check) is check
+    assert may_read(caller, "jwt-provider", "okta")
+    require_writer(caller)
+    require_write(store, caller, Deregister("n1", "web"))
+    assert [(note.resource, note.name) for note in usage.notes() if note.access == "write"] == [("service", "web")]
+
+
+def test_a_use_is_no_longer_denied_once_its_token_has_the_suggested_policy():
+    usage = used(("key", "write", "b"), ("node", "read", "n1"))
+    usage.recording(ALLOWED).allows_tree("c/")
+    usage.recording(ALLOWED).allows_all("service", "read")
+    assert all(with_current_rules(note, ALLOWED).refused for note in usage.notes())
+    extended = AclAuthorizer(least_rules(usage.notes()))
+    assert not any(with_current_rules(note, extended).refused for note in usage.notes())
 
 
 def test_unbounded_names_are_recorded_as_one():
@@ -86,7 +123,9 @@ def test_unbounded_folders_are_recorded_as_one():
 
 
 def test_the_suggestion_is_a_valid_policy():
-    rules = least_rules(used(("key", "write", "a"), ("acl", "read", ""), ("intention", "write", "*")).notes())
+    usage = used(("key", "write", "a"), ("intention", "write", "*"))
+    assert usage.recording(ALLOW_ALL).allows("acl", "read")
+    rules = least_rules(usage.notes())
     assert 'key "a" {\n  policy = "write"\n}' in rules_text(rules)
     tree = {
         "acl": "read", "key": {"a": {"policy": "write"}},

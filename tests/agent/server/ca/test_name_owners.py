@@ -572,6 +572,35 @@ async def test_adopting_grants_each_host_what_it_runs():
         assert isinstance(await good.token.apply(applying(*site(SITE, "web", "edge"))), Applied)
 
 
+async def test_an_agent_registers_its_adopted_instances_again_and_no_others():
+    async with two_hosts() as (_, server, good, other):
+        direct = Proxy(destination_service_name="db", transparent_proxy=TransparentProxy(dialed_directly=True))
+        had = good.registration("db"), good.registration("db-sidecar-proxy", kind=SIDECAR_KIND, proxy=direct)
+        await server.write(*had)
+        await server.backend.ask(AdoptNamesCall())
+        await server.write(*(Deregister("good", one.service.service_id) for one in had))  # as the host's shutdown does
+        await server.backend.ask(AdoptNamesCall())
+
+        for agent, registration in (
+            (good.agent, good.registration("web")),
+            (good.agent, good.registration("web", service_id="db")),
+            (good.agent, good.registration("db", service_id="db-2")),
+            (good.agent, replace(had[1], service=replace(had[1].service, address="192.0.2.1"))),
+            (good.agent.on_behalf(""), had[0]),
+            (other.agent, had[0]),
+            (other.agent, other.registration("db")),
+        ):
+            with pytest.raises(PermissionDenied):
+                await agent.apply(registration)
+        for registration in had:
+            assert isinstance(await good.agent.apply(registration), Applied)
+
+        await server.backend.ask(GrantNamesCall(node="good", names=("db",), revokes=True))
+        for registration in had:
+            with pytest.raises(PermissionDenied):
+                await good.agent.apply(registration)
+
+
 async def test_a_host_needs_consent_for_a_backend_and_a_grant_for_a_dns_issuer():
     async with two_hosts() as (_, server, good, evil):
         await good.run("api")
