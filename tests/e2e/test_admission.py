@@ -97,6 +97,15 @@ def test_the_gossip_key_and_a_members_join_admit_clients_and_no_server(net, serv
         assert "run it on a server" in scaled.mesh(attempt, status=1)
 
 
+def test_an_operator_adds_and_ends_a_network_and_the_gossip_key(server):
+    for flag, entry_id in (("-network=10.78.0.0/24", "network:10.78.0.0/24"), ("-gossip-key", "key:client")):
+        assert server.mesh(f"mesh admission add {flag}").startswith(f"{entry_id} admits any host")
+        assert entry_id in server.mesh("mesh admission list")
+        server.mesh(f"mesh admission end {entry_id}")
+        assert entry_id not in server.mesh("mesh admission list")
+    assert "must be a CIDR" in server.mesh("mesh admission add -network=10.78.0.1/24", status=1)
+
+
 def test_a_wiped_server_that_no_retry_join_yields_needs_an_approval_even_in_the_first_hour(net):
     fast = '-hcl=autopilot { server_stabilization_time = "0s" }'
     servers = [net.start(f"s{n}", n, "-server", "-bootstrap-expect=3", net.seed(0), fast) for n in range(3)]

@@ -46,7 +46,7 @@ _KIND_OF: Mapping[str, str] = {
     for kind, names in {
         "flag": """CleanupDeadServers DisableRedirects DisableUpgradeMigration DropIdentical EnableTagOverride
             Enabled Force ForceWithoutCrossSigning GRPCUseTLS H2PingUseTLS Internal Legacy Local Replace Required
-            ServersByToken
+            GossipKey ServersByToken
             ClientsByToken DropLocal HostTokens SkipNodeUpdate TCPUseTLS TLSSkipVerify""",
         "integer": """DefaultPort FailuresBeforeCritical FailuresBeforeWarning MaxTrailingLogs MinQuorum OutputMaxSize
             Port Precedence SuccessBeforePassing Uses""",
