@@ -76,6 +76,10 @@ def test_a_cluster_is_upgraded_server_by_server(release: str, tmp_path: Path):
         assert_one_state(cluster, "one")
         status, said = third.request("PUT", "/v1/resources", ROUTE)
         assert status == 200, said
+        backup = third.request("GET", "/v1/snapshot")[1]
+        for method, path in (("PUT", "/v1/snapshot"), ("POST", "/v1/snapshot/dry-run")):  # the others would merge rules
+            status, said = third.request(method, path, backup)
+            assert (status, b"older version of Mesh" in said) == (500, True), said
 
         # The new version leads, and a server of the old one that has lost its disk learns everything from it.
         lead(cluster, third)
@@ -93,6 +97,8 @@ def test_a_cluster_is_upgraded_server_by_server(release: str, tmp_path: Path):
 
         origins = [server.data_dir / "raft/origin.json" for server in servers]
         wait_until(lambda: {json.loads(one.read_bytes())["format"] for one in origins} == {1 + LEVEL})
+        assert third.request("PUT", "/v1/snapshot", backup)[0] == 200
+        assert third.request("GET", "/v1/kv/learnt/c1")[0] == 404
 
         first.stop()
         start_as(first, released)

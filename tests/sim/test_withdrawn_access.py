@@ -196,15 +196,15 @@ def unnamed_access(seed, seen, folder):
             is_named = operation(world, rng.choice)
             seen[operation] += 1
         after = world.access()
+        found = {access for access in after - before if not (is_named and is_named(access))}
         world.removed -= after
         if any(access[0] == "job" for access in after):  # its earlier rules may return
             world.removed = {access for access in world.removed if access[0] != "job"}
         if operation in (remove_person, remove_job, expire_logins, change_token):
             world.removed |= before - after
         if operation is not restore:
-            world.ever_withdrawn |= before - after
+            world.ever_withdrawn |= (before | _listed(world)) - after
             deleted |= {access[1:] for access in before - after if access[0] == "intention"}
-        found = {access for access in after - before if not (is_named and is_named(access))}
         if deleted:
             found |= {("suggestion", *pair) for pair in run(world.suggested) & deleted}
         if found:

@@ -25,6 +25,7 @@ from mesh.state.backups.deleted_credentials import credentials, delete_again, re
 from mesh.state.backups.kept_credentials import keep_credentials
 from mesh.state.backups.later_credentials import keep_later_tokens, keep_operator, keep_renewed_peerings
 from mesh.state.backups.returning_access import limited, returning_access
+from mesh.state.label_callers import is_published
 from mesh.state.migrations.steps import migrate
 from mesh.state.store import Store
 
@@ -91,14 +92,16 @@ def _keep_label_callers(backup: Store, current: Store, index: int) -> None:
     for service, node in sorted(lists):
         names = running.get(service, {}).get(node, ())
         rules = {name: current.intentions.get(name, service) for name in names if not name.startswith(SITE)}
+        sites = tuple(name for name in names if name not in rules)
+        unpublished = (site for site in sites if not is_published(current.config, site, service))
         command = LabelCallersSet(
             node=node,
             service=service,
             callers=tuple(rules),
             keeps_intentions=not names and node not in current.catalog.nodes,
             at_s=max((rule.created_at_s for rule in rules.values() if rule), default=0.0),
-            sites=tuple(name for name in names if name not in rules),
-            withdrawn=tuple(name for name, rule in rules.items() if not rule or rule.action != "allow"),
+            sites=sites,
+            withdrawn=(*unpublished, *(name for name, rule in rules.items() if not rule or rule.action != "allow")),
         )
         with suppress(Refused):  # the backup's intentions for the service have an owner
             backup.apply(index, command, set())
