@@ -694,7 +694,8 @@ class Agent:
                 return f"this host's address has changed from {own} to {new}"
             if lost and not was_lost:
                 text = "this host does not have its cluster address %s, so only calls within the host work until %s"
-                _LOG.warning(text, own, "it returns. If it has changed for good, run `mesh join -address NEW`")
+                change = "run `mesh join -address NEW`" if self._config.is_installed else "restart with -bind NEW"
+                _LOG.warning(text, own, f"it returns. If it has changed for good, {change}")
             elif was_lost and not lost:
                 _LOG.info("this host has its cluster address %s again", own)
             was_lost = lost

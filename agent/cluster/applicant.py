@@ -346,10 +346,11 @@ class Applicant:
         if self._config.server:
             step = "if this server is to join it, stop it, move its data directory elsewhere, and start it again"
         elif self._port.given.shown:
-            step = f"to move this host there, {JOIN_TOKEN_ADVICE}"
+            step = f"to move this host there, move its data directory elsewhere, and {JOIN_TOKEN_ADVICE}"
         elif self._port.trust.needs_tokens:
             create = f"`mesh join-token create -replace -node {self._config.node_name}`"
-            step = f"to move this host there with its services, restart its agent with the -join-token of {create}"
+            use = "run `mesh join` with the token" if self._config.is_installed else "restart with the -join-token"
+            step = f"to move this host there with its services, {use} of {create}"
         else:
             step = f"to move this agent there, run `mesh join {server[0]}`"
         text = f"the server at {server[0]} belongs to another cluster than this agent, as after a rebuild"

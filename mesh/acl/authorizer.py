@@ -197,7 +197,7 @@ class AclAuthorizer:
             text = f"Permission denied: anonymous token {lacking}"
             advice = ". The anonymous token is used implicitly when a request does not specify a token."
         elif self.host:  # a grant would give the permission to an attacker on that host
-            advice = f". It is the token of the host {self.host}: use root on a server instead"
+            advice = f". It is the token of the host {self.host}: run this on a server instead"
         # An agent has no token to change, and a name may be unsafe to paste.
         elif suggests and _ACCESSOR.fullmatch(self.accessor) and name.isprintable():
             advice = f". To grant it: mesh acl grant {self.accessor} {permission}{of_name}"

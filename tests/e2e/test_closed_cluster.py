@@ -210,6 +210,8 @@ def test_dns_uses_the_agents_token(closed: Closed):
         said = dns.query.udp(question, client.address, port=DNS_PORT, timeout=30)
         return said.rcode(), len(said.answer)
 
+    assert answer() == (dns.rcode.NOERROR, 1)  # loopback needs none
+    closed.mesh("acl", "set-agent-token", "dns", "anonymous", on=client)
     assert answer() == (dns.rcode.NXDOMAIN, 0)
     secret = closed.made_token(TemplatedPolicies=[{"TemplateName": "builtin/dns"}])["SecretID"]
     closed.mesh("acl", "set-agent-token", "dns", secret, on=client)

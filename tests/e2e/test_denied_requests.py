@@ -55,7 +55,7 @@ def test_a_deleted_token_is_the_first_finding_on_another_host_also_after_a_resta
         for agent in (server, client):
             first = min(findings(agent), key=lambda finding: finding["Rank"])
             assert (first["Code"], first["Name"], first["Result"]) == ("api-requests-denied", "web", "failure")
-            assert "as root on c1, create a token with `mesh service token web`" in first["Fix"]
+            assert "on c1, create a token with `mesh service token web`" in first["Fix"]
         log = client.log.read_text()
         assert log.count(f"its ACL token {web['AccessorID']} was deleted") == 1
         assert web["SecretID"] not in log

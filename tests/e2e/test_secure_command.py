@@ -156,7 +156,7 @@ def test_enforcing_lists_what_callers_need_and_none_of_meshs_own_probes(start: S
     gone.leave()
     wait_until(lambda: members(server)["gone"][0] == "left")
     first = run_mesh(server, "secure")
-    assert "Securing the cluster cuts:\n  joining by an address" in first.stderr
+    assert "Securing the cluster cuts:\n  joining without a join token" in first.stderr
     token = first.stdout.strip()
     wait_until(lambda: read(client, "/v1/internal/host-token-file"))
 

@@ -32,9 +32,11 @@ def test_an_agent_with_only_a_seed_address_is_sent_to_a_join_token(cluster):
     server, _, new = cluster
     new.require(f"mesh agent -data-dir data -retry-join {server.address} >agent.log 2>&1 & agent=$!")
     for command in ("cat agent.log", "mesh check"):
-        see(new, command, "...stop this agent...`mesh join-token create -command` prints on a server")
+        see(new, command, "...restart this agent with the -join-token that `mesh join-token create` prints on a server")
     new.require("kill $agent; wait $agent")
-    new.require(server.require("mesh join-token create -command"))
+    token = server.require("mesh join-token create").strip()
+    new.require(f"mesh agent -data-dir data -retry-join {server.address} -join-token {token} >agent.log 2>&1 &")
+    see(new, "mesh catalog nodes", "new ...")
 
 
 @pytest.mark.parametrize(

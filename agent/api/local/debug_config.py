@@ -60,6 +60,7 @@ def _agent_settings(config: AgentConfig) -> JsonObject:
         "DataDir": config.data_dir,
         "Datacenter": config.datacenter,
         "DevMode": config.dev_mode,
+        "Installed": config.is_installed,
         "DisableRemoteExec": config.disable_remote_exec,
         "DiscardCheckOutput": config.discard_check_output,
         "EnableDebug": False,

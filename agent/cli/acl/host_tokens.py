@@ -2,11 +2,12 @@
 
 import click
 
-from agent.cli.acl.output import Row, row_of, rows_of
+from agent.cli.acl.output import row_of, rows_of
 from agent.cli.common.client import Api, connect
 from agent.cli.common.flags import GoGroup, api_flags
 from agent.cli.common.installation import host_token
 from agent.cli.common.live_calls import confirm_cut, yes_flag
+from agent.cli.security.admission import ended_by_requirement
 from agent.cli.security.agent_tls import TLS
 from agent.cli.setup.invitation import POLICY, POLICY_PATH
 from agent.cli.setup.owners import adopt_running
@@ -17,10 +18,9 @@ def host_tokens() -> None:
     """Manage the tokens that agents obtain for commands. `mesh init` and `mesh secure` enable them."""
 
 
-def _require_certificates(api: Api) -> Row:
-    if not (tls := row_of(api.get(TLS)))["Required"]:
+def _require_certificates(api: Api) -> None:
+    if not row_of(api.get(TLS))["Required"]:
         api.fail("a host's token follows from its certificate, and certificates are optional; run `mesh secure` first")
-    return tls
 
 
 @host_tokens.command()
@@ -33,9 +33,8 @@ def enable(**_: object) -> None:
     needs no ACL token. Run it in each datacenter.
     """
     api = connect()
-    tls, policy, cuts = _require_certificates(api), api.get_or_none(POLICY_PATH), list[str]()
-    if tls["AdmitsByAddress"] or not (tls["ClientsByToken"] or tls["GeneratedGossipKey"]):
-        cuts.append("joining without a join token, also for a host that returns with an empty disk")
+    _require_certificates(api)
+    policy, cuts = api.get_or_none(POLICY_PATH), ended_by_requirement(api, ends_client_key=True)
     if policy:
         cuts.append(f"the credentials with the policy {POLICY}, and their tokens for services that do not run now")
     confirm_cut("Enabling host tokens", cuts, "Enable them?")

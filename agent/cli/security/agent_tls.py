@@ -240,7 +240,7 @@ def join_token() -> None:
 @click.option(
     "-command",
     is_flag=True,
-    help="Print the whole `mesh join` command.",
+    help="Print the whole `mesh join` command, for root. `mesh agent -join-token` takes the token alone.",
 )
 @api_flags
 @format_flag

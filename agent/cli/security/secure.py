@@ -16,6 +16,7 @@ from agent.cli.acl.output import row_of
 from agent.cli.common.client import Api, CallFailed, Json, connect
 from agent.cli.common.flags import GoCommand, api_flags
 from agent.cli.common.live_calls import confirm_cut, yes_flag
+from agent.cli.security.admission import ended_by_requirement
 from agent.cli.security.agent_tls import ACL_MODE, TLS, acl_summary, rows_of, uncertified_agents
 from agent.cli.setup.owners import adopt_running
 from agent.common.http.api_client import Params
@@ -167,7 +168,10 @@ def secure(*, keep_secrets: bool, enforce: bool = False, **_: object) -> None:
         # ServersByToken is set after the renewal, so it shows that an earlier run got that far.
         renews = not keep_secrets and not (tls["Required"] and tls["ServersByToken"] and mode != "off")
         renewal = _plan_renewal(api, tls, otherwise="-keep-secrets", keeps_generated_key=True) if renews else None
-        confirm_cut("Securing the cluster", _cuts(tls, renewal), "Secure it?")
+        cuts = ended_by_requirement(api) if tls["AdmitsByAddress"] else []
+        if renewal and renewal.gossip_keys and (left := left_hosts(tls)):
+            cuts.append(f"the return of {left}, which would lack the new gossip key; start them, or use -keep-secrets")
+        confirm_cut("Securing the cluster", cuts, "Secure it?")
         enforces = enforce and (mode, acls["DefaultPolicy"]) != ("deny", "deny")
         if enforces:
             confirm_enforcement(api, acls, enables_host_tokens=mode != "deny")
@@ -200,15 +204,6 @@ def secure(*, keep_secrets: bool, enforce: bool = False, **_: object) -> None:
         _print_progress(f"\n{acl_summary(_get(api, ACL_MODE))}")
     except CallFailed as error:
         api.fail(f"{error}\n{progress}")
-
-
-def _cuts(tls: dict[str, Json], renewal: _Renewal | None) -> list[str]:
-    cuts = []
-    if tls["AdmitsByAddress"]:
-        cuts.append("joining by an address or an approval, also for a host that returns with an empty disk")
-    if renewal and renewal.gossip_keys and (left := left_hosts(tls)):
-        cuts.append(f"the return of {left}, which would lack the new gossip key; start them, or use -keep-secrets")
-    return cuts
 
 
 def _acl_mode(api: Api) -> Json:

@@ -76,6 +76,6 @@ class CopyDetector:
         return ConfigError(
             f"this host is a copy of {self._gossip.local_member().name}, which runs at {former[0]} with the same node "
             "name and ID, so its agent does not run. To add it as a new host, move its data and configuration "
-            "directories elsewhere, give it another host name, and run `mesh join`. To replace the original, stop "
+            "directories elsewhere, give it another host name, and join it anew. To replace the original, stop "
             "that for good, and start this agent"
         )

@@ -44,10 +44,8 @@ STAGE_TAG = "stage"  # the `Stage` that the agent has reached; present only whil
 ENCRYPTED, CERTIFIED = "1", "2"
 WAN_PORT_TAG = "wan_join_port"  # LAN pool only: a server's WAN gossip port, or 0 if WAN gossip is disabled
 WAN_POOL = "*"  # the name of the WAN pool in a greeting, which no datacenter has
-JOIN_TOKEN_ADVICE = (  # for an agent without a gossip key
-    "stop this agent, move its data directory elsewhere, and run here what `mesh join-token create -command` prints "
-    "on a server"
-)
+# For an agent without a gossip key, which `mesh join` therefore has not set up.
+JOIN_TOKEN_ADVICE = "restart this agent with the -join-token that `mesh join-token create` prints on a server"
 
 
 class ServerMember(msgspec.Struct, frozen=True):

@@ -21,7 +21,7 @@ from agent.common.config.values import AgentConfig
 from agent.system.files import replace_file
 
 FILE: Final = "bind-interface.json"
-NO_SUCH_ADDRESS: Final = "this host has no such address; run `mesh join -address NEW`, or set -bind to one of its own"
+NO_SUCH_ADDRESS: Final = "this host has no such address; set -bind, or after `mesh join` run `mesh join -address NEW`"
 
 
 class _Binding(msgspec.Struct, frozen=True, kw_only=True):

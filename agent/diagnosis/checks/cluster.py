@@ -35,9 +35,6 @@ NAMES_MAX: Final = 10
 _ALIVE, _FAILED = 1, 4
 _ENVOY_TOKEN_FIX: Final = "restart Envoy with a token that has service:write on its service; in Nomad, restart the job"
 _REGISTRATION_FIX: Final = "correct the registration; `mesh proxy-config listeners` shows the active listeners"
-_ADD_SERVER_FIX: Final = (
-    "to add a server, run what this prints on its host: mesh join-token create -role server -command"
-)
 # The kind of a proxy's problem and its fix, by its cause.
 _PROXY_PROBLEMS: Final[dict[str, tuple[FindingKind, str]]] = {
     Cause.PORT_IN_USE: (
@@ -87,6 +84,11 @@ class AgentSelf(msgspec.Struct, rename="pascal", frozen=True):
 
     debug_config: dict[str, Any]
     stats: dict[str, dict[str, str]]
+
+    @property
+    def is_installed(self) -> bool:
+        """False for an agent that root's commands, such as `mesh join TOKEN`, cannot manage."""
+        return bool(self.debug_config.get("Installed", True))
 
 
 class Usage(msgspec.Struct, frozen=True):
@@ -376,7 +378,7 @@ def check_leader(leader: str) -> Finding:
     return Finding.of(kinds.NO_LEADER, text, "start the missing servers; a new cluster needs -bootstrap-expect")
 
 
-def check_servers(health: Health, *, is_for_trying: bool) -> Iterator[Finding]:
+def check_servers(health: Health, *, is_for_trying: bool, is_installed: bool = True) -> Iterator[Finding]:
     """Check server health and failure tolerance.
 
     `is_for_trying` is true for an agent in -dev mode, where a failure tolerance of zero is not a problem.
@@ -386,13 +388,16 @@ def check_servers(health: Health, *, is_for_trying: bool) -> Iterator[Finding]:
         yield _check_unhealthy(ill, health.failure_tolerance)
     yield from _check_replicas([server for server in health.servers if server.read_replica])
     voters = sum(server.voter for server in health.servers)
+    add = "to add a server, run what this prints on its host: mesh join-token create -role server -command"
+    if not is_installed:
+        add = "to add a server, run `mesh agent -server` with the -join-token of `mesh join-token create -role server`"
     if health.failure_tolerance or is_for_trying:
         yield Finding.of(kinds.FAILURE_TOLERANCE_OK, f"{health.failure_tolerance} of {voters} servers can fail")
     elif voters == 1 and not ill:
-        yield Finding.of(kinds.SINGLE_SERVER, "a single server; three would tolerate a failure", _ADD_SERVER_FIX)
+        yield Finding.of(kinds.SINGLE_SERVER, "a single server; three would tolerate a failure", add)
     else:
         text = f"0, so the cluster loses quorum if one more server fails (voters: {voters})"
-        fix = _ADD_SERVER_FIX if voters < 3 and not ill else "restore the unhealthy servers"
+        fix = add if voters < 3 and not ill else "restore the unhealthy servers"
         yield Finding.of(kinds.NO_FAILURE_TOLERANCE, text, fix)
 
 

@@ -7,7 +7,6 @@ import msgspec
 
 from agent.cluster.gossip.servers import CLUSTER_TAG, JOIN_TOKEN_ADVICE, REPLICA_TAG, SERVER_ROLE
 from agent.diagnosis.checks.cluster import AgentSelf, Member, check_leader, list_names
-from agent.system.systemd.init_system import INSTALLED_DATA_DIR
 from mesh.diagnosis import kinds
 from mesh.diagnosis.causes import Cause
 from mesh.diagnosis.finding import Finding
@@ -78,14 +77,13 @@ def check_connection(
     if the token may not read them. `raft` is the Raft configuration that a server has, if it is known.
     """
     join = own.stats.get("join", {}) if own else {}
+    is_installed = own is None or own.is_installed
     if revocation := join.get("revocation"):
-        fix = (
-            "stop this agent; to use the host again, move its data directory elsewhere, and run here what "
-            "`mesh join-token create -role server -command` prints on a server of that cluster"
-        )
+        rejoin = _join_advice("server", is_installed=is_installed)
+        fix = f"stop this agent; to use the host again, move its data directory elsewhere, and {rejoin} of that cluster"
         yield Finding.of(kinds.SERVER_REVOKED, revocation, fix)
         return
-    if local := list(check_own_host(join)):
+    if local := list(check_own_host(join, is_installed=is_installed)):
         yield from local
         if not leader:
             yield Finding.of(kinds.NO_LEADER, "no leader is known", f"fix this host's {local[-1].name} first")
@@ -126,28 +124,33 @@ def check_connection(
             return
     if leader is None and join.get("rejected") == "true":
         text = "the servers reject this agent's certificate, for example because it was revoked or has expired"
-        fix = (
-            "see the reason with `mesh monitor`; to readmit a revoked client, run on it what "
-            "`mesh join-token create -command` prints on a server"
-        )
+        rejoin = _join_advice(is_installed=is_installed)
+        rejoin = rejoin if is_installed else f"move agent-identity.json out of its data directory, and {rejoin}"
+        fix = f"see the reason with `mesh monitor`; to readmit a revoked client, {rejoin}"
         yield Finding.of(kinds.AGENT_REJECTED, text, fix)
     elif leader is None:
-        yield _check_no_server(servers, is_alone=len(members) == 1, is_known=bool(members))
+        yield _check_no_server(servers, is_alone=len(members) == 1, is_known=bool(members), is_installed=is_installed)
     elif leader or not servers:
         yield check_leader(leader)
     else:
         candidates = [one for one in servers if one.tags.get(REPLICA_TAG) != "1"]
-        data_dir = own.debug_config.get("DataDir", INSTALLED_DATA_DIR) if own else INSTALLED_DATA_DIR
-        text, fix = _why_no_leader(candidates, _voters(servers, raft), is_installed=data_dir == INSTALLED_DATA_DIR)
+        text, fix = _why_no_leader(candidates, _voters(servers, raft), is_installed=is_installed)
         yield Finding.of(
             kinds.NO_LEADER, f"no leader, so writes fail: {text}", fix, *node_refs(_names(servers, _FAILED))
         )
 
 
-def check_own_host(join: Mapping[str, str]) -> Iterator[Finding]:
+def _join_advice(role: str = "client", *, is_installed: bool) -> str:
+    if is_installed:
+        return f"run here what `mesh join-token create -role {role} -command` prints on a server"
+    return f"start this agent with the -join-token that `mesh join-token create -role {role}` prints on a server"
+
+
+def check_own_host(join: Mapping[str, str], *, is_installed: bool = True) -> Iterator[Finding]:
     if address := join.get("missing_address"):
         text = f"this host does not have its cluster address {address}, so only calls within the host work"
-        fix = "bring up the VPN or interface that has it; if it has changed for good, run `mesh join -address NEW`"
+        change = "run `mesh join -address NEW`" if is_installed else "restart the agent with -bind NEW"
+        fix = f"bring up the VPN or interface that has it; if it has changed for good, {change}"
         yield Finding.of(kinds.ADDRESS_MISSING, text, fix)
     if suspension := join.get("suspension"):
         yield Finding.of(kinds.SERVER_SUSPENDED, suspension, "free up space there; the server resumes by itself")
@@ -203,7 +206,7 @@ def _check_join(error: str, sent: str, *, has_leader: bool) -> Finding:
     return Finding.of(kinds.JOIN_FAILED, text, fix, level="warning" if has_leader else "failure")
 
 
-def _check_no_server(servers: Sequence[Member], *, is_alone: bool, is_known: bool) -> Finding:
+def _check_no_server(servers: Sequence[Member], *, is_alone: bool, is_known: bool, is_installed: bool) -> Finding:
     alive, failed = _names(servers, _ALIVE), _names(servers, _FAILED)
     if alive:
         ports = ", ".join(sorted({one.tags.get("port", "8300") for one in servers}))
@@ -216,11 +219,11 @@ def _check_no_server(servers: Sequence[Member], *, is_alone: bool, is_known: boo
         text = f"all servers are down or unreachable from this host: {list_names(failed)}"
         fix = (
             f"start the agent on {list_names(failed)}, or restore the network to it; if the cluster was "
-            "restored on a new server, run here what `mesh join-token create -command` prints there"
+            f"restored with new keys, {_join_advice(is_installed=is_installed)}"
         )
     elif is_alone:
         text = "this client agent has not joined a cluster, so it knows no server"
-        fix = "run the command that `mesh join-token create -command` prints on a server, or set retry_join"
+        fix = f"{_join_advice(is_installed=is_installed)}, or set retry_join"
     else:
         text = "the gossip pool has no server" if is_known else "this agent cannot reach any server"
         fix = "start the servers, and check that retry_join lists them"

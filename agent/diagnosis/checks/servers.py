@@ -169,7 +169,7 @@ def check_backup_copies(servers: Sequence[ServerBackups], now: datetime) -> Iter
         if server.last_copy and server.last_copy.year > 1:
             last = f"the last success was {format_span(max(0.0, (now - server.last_copy).total_seconds()))} ago"
         if server.copy_error_message:
-            fix = f"read the command's output on {server.node}: journalctl -u mesh --grep 'cannot copy'"
+            fix = f"read the command's output after 'cannot copy' in the agent's log on {server.node}"
             if server.recovery_key == "none":
                 fix = "run `mesh snapshot key -create` on a server"
             text = f"copying fails on {server.node}: {server.copy_error_message}; {last}"

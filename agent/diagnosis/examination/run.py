@@ -268,7 +268,9 @@ def _check_access(queries: AgentQueries, own: cluster.AgentSelf | None) -> Itera
     `own` is the response of /v1/agent/self, if available. For an agent in -dev mode, only server health is checked.
     """
     config = own.debug_config if own else {}
-    look = partial(cluster.check_servers, is_for_trying=bool(config.get("DevMode")))
+    look = partial(
+        cluster.check_servers, is_for_trying=bool(config.get("DevMode")), is_installed=not own or own.is_installed
+    )
     yield from queries.evaluate("cluster", "/v1/operator/autopilot/health", cluster.Health, look)
     members = queries.cached("/v1/agent/members", tuple) or ()
     if health := queries.cached("/v1/operator/autopilot/health", cluster.Health):

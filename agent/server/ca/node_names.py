@@ -53,7 +53,7 @@ def displaced_message(node: str) -> str:
     """Return the error message for an agent whose node name another machine has taken over."""
     return (
         f"the certificate of {node} is no longer valid: another machine has joined under that name. To take "
-        f"it back, run `mesh join` here with a token from `mesh join-token create -replace -node {node}`"
+        f"it back, join this host with a token from `mesh join-token create -replace -node {node}`"
     )
 
 

@@ -39,5 +39,5 @@ class DeniedRequests(msgspec.Struct, frozen=True, kw_only=True):
         if self.permission:
             command = f"mesh acl grant {shlex.quote(self.accessor)} {self.permission}"
             return f"if it needs those requests, run `{command}` on a server, with the name from its error message"
-        create = f"as root on {self.node}, create a token with `mesh service token {shlex.quote(self.service)}`"
+        create = f"on {self.node}, create a token with `mesh service token {shlex.quote(self.service)}`"
         return f"{create}, and restart the application with it; or stop the program that still sends the old token"

@@ -91,9 +91,26 @@ def test_only_voters_count_towards_the_quorum(voters, alive, cause, fix):
 
 def test_a_server_with_its_own_data_directory_is_recovered_by_hand():
     last = Member("s1", ALIVE, server("s1", id="1", cid="c").tags, "fd00::1")
-    (finding,) = check_connection(AgentSelf({"DataDir": "/srv"}, {}), [last, server("s2", FAILED, cid="c")], "")
+    (finding,) = check_connection(AgentSelf({"Installed": False}, {}), [last, server("s2", FAILED, cid="c")], "")
     assert "raft/peers.json in its data directory, with the id 1 and the address [fd00::1]:8300" in finding.fix
     assert "raft recover" not in finding.fix
+
+
+@pytest.mark.parametrize(
+    ("join", "members"),
+    [
+        ({"revocation": "it was revoked"}, [CLIENT]),
+        ({"missing_address": "10.0.0.9"}, [CLIENT]),
+        ({"rejected": "true"}, [CLIENT, server("s1")]),
+        ({}, [CLIENT, server("s1", FAILED)]),
+        ({}, [CLIENT]),
+    ],
+)
+def test_only_an_installed_agent_is_advised_a_command_that_needs_root(join, members):
+    for is_installed in (True, False):
+        fix = next(check_connection(AgentSelf({"Installed": is_installed}, {"join": join}), members, None)).fix
+        assert ("-command" in fix or "mesh join -address" in fix) == is_installed
+        assert (" -join-token" in fix or "-bind" in fix) != is_installed
 
 
 def test_a_wiped_server_does_not_take_its_former_peers_for_another_cluster():

@@ -101,7 +101,7 @@ def test_writing_a_tree_needs_write_on_every_possible_key_in_it():
 def test_a_denial_does_not_advise_granting_more_to_a_host():
     host = AclAuthorizer((), accessor="6a121b2c-0000-4000-8000-000000000001", host="host1")
     assert str(host.denial("acl", "write")).endswith(
-        "lacks permission 'acl:write'. It is the token of the host host1: use root on a server instead"
+        "lacks permission 'acl:write'. It is the token of the host host1: run this on a server instead"
     )
 
 
