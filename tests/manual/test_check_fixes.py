@@ -27,6 +27,7 @@ repairs = {"apply", "acl host-tokens enable", "join"}
 repairs |= {"workloads catch-up", "workloads enable"}  # tests/packages/test_own_failures.py runs these
 repairs |= {"join-token approve"}  # tests/e2e/test_admission.py runs it as it is printed
 repairs |= {"operator raft recover"}  # the examples of docs/how-to/backup-and-restore.md run it
+repairs |= {"agent"}  # the examples of docs/how-to/run-agents.md add servers in that way
 repairs |= {"workers"}  # tests/agent/host/workers/test_retention.py ends a retained worker with its replacement
 
 
