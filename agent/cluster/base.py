@@ -259,11 +259,7 @@ class Cluster:
 
     async def join(self, address: str) -> None:
         """Join the LAN pool of the agent at an address that an operator has named. Raises MeshError."""
-        self.applicant.operators_joins += 1
-        try:
-            await self.gossip.join([address])
-        finally:
-            self.applicant.operators_joins -= 1
+        await self.gossip.join([address])
 
     def reload_certificate(self, files: RpcTls) -> None:
         """Reread the certificate files configured in `tls.internal_rpc`. Raises ConfigError if one is unusable."""

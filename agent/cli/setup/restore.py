@@ -221,7 +221,7 @@ def _next_steps(store: Store, membership: Membership, *, new_keys: bool, is_inst
             f"If the gossip key was rotated after the backup, take the first key in a client's {_KEYRING}, and run "
             "`mesh keyring -install=KEY && mesh keyring -use=KEY` here. Then remove the old key with -remove."
         )
-    rejoin = f"`mesh join-token create{flag} -replace -node NAME` here, and {use} that host"
+    rejoin = f"`mesh join-token create -replace -node NAME{flag}` here, and {use} that host"
     if not (is_installed or new_keys):
         rejoin = "`mesh join ADDRESS` there, with this server's address"
     yield f"For each client that `mesh members` does not list within a minute, run {rejoin}."
