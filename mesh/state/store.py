@@ -275,12 +275,8 @@ class Store:
                 return self.catalog.virtual_ips.assign(command, index, changed)
             case AutopilotSet(config, cas_index):
                 return self._set_autopilot(config, cas_index, index, changed)
-            case AgentTlsSet():
-                return self._set_agent_tls(command, index, changed)
-            case AdmissionsChange():
-                return self._change_admissions(command, index)
-            case AgentKeySet():
-                self.agent_keys.set(command)
+            case AgentTlsSet() | AdmissionsChange() | AgentKeySet():
+                return self._change_membership(command, index, changed)
             case CoordinatesUpdate(rows):
                 self.coordinates.update(rows, self.catalog.nodes, index, changed)
             case PairsRecord():
@@ -465,6 +461,18 @@ class Store:
         self.autopilot = replace(config, create_index=self.autopilot.create_index or index, modify_index=index)
         changed.add(AUTOPILOT)
         return True
+
+    def _change_membership(
+        self, command: AgentTlsSet | AdmissionsChange | AgentKeySet, index: int, changed: set[WatchKey]
+    ) -> bool:
+        match command:
+            case AgentTlsSet():
+                return self._set_agent_tls(command, index, changed)
+            case AdmissionsChange():
+                return self._change_admissions(command, index)
+            case AgentKeySet():
+                self.agent_keys.set(command)
+                return True
 
     def _set_agent_tls(self, command: AgentTlsSet, index: int, changed: set[WatchKey]) -> bool:
         former = self.agent_tls
