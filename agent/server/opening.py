@@ -10,7 +10,7 @@ from agent.common.config import AgentConfig
 from agent.common.config.moved_address import NO_SUCH_ADDRESS
 from agent.common.telemetry import Metrics
 from agent.server.raft.disk import LOG_RESERVE_BYTES
-from agent.server.raft.recovery import recover_quorum, require_own_folder
+from agent.server.raft.recovery import RESTORED_FILE, recover_quorum, require_own_folder
 from agent.server.raft.store import MemoryRaftStore, RaftStore, SqliteRaftStore
 from agent.server.server import ServerCluster
 from agent.system.net.addresses import join_address
@@ -21,6 +21,8 @@ from mesh.gossip.config import GossipConfig
 from mesh.raft.config import RaftConfig
 
 _BACKLOG = 65_535  # the kernel lowers it to net.core.somaxconn
+# A restored catalog is as old as its backup. Sidecars would call former instances, until their hosts have synced.
+_RESTORED_SYNC_S = 8.0
 
 
 async def open_server(
@@ -53,6 +55,9 @@ async def open_server(
             gossip=gossip,
             raft=raft,
         )
+        if config.raft_folder is not None and (restored := config.raft_folder / RESTORED_FILE).exists():
+            server.subscriptions.first_delay_s = _RESTORED_SYNC_S
+            restored.unlink()
         on_failure.pop_all()
     return server
 

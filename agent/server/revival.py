@@ -14,7 +14,7 @@ from agent.server.backups.snapshot_archive import ArchiveMeta
 from agent.server.ca.agent_authority import trust_of
 from agent.server.leader.catalog import SERVER_SERVICE
 from agent.server.raft.disk import LOG_RESERVE_BYTES
-from agent.server.raft.recovery import note_cluster
+from agent.server.raft.recovery import RESTORED_FILE, note_cluster
 from agent.server.raft.store import SqliteRaftStore
 from agent.system.files import replace_file, sync_folder
 from agent.system.net.addresses import join_address
@@ -116,6 +116,7 @@ def write_data_dir(
     raft = folder / "raft.restoring"  # an interrupted restore must leave no cluster behind
     shutil.rmtree(raft, ignore_errors=True)
     raft.mkdir(mode=0o700)
+    replace_file(raft / RESTORED_FILE, b"")
     note_cluster(raft, meta.datacenter, store.cluster_id, store.formats)
     save_identity(raft, SavedIdentity(agents.key_pem(key), chain_pem, trust_of(store, now_s), authority=root))
     log = SqliteRaftStore(raft, LOG_RESERVE_BYTES)

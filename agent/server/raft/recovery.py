@@ -25,6 +25,7 @@ log.
 """
 _ORIGIN_FILE = "origin.json"
 PEERS_FILE = "peers.json"
+RESTORED_FILE = "just-restored"  # from a restore on a new server until its first start
 DIVERGED_FILE = "diverged"
 """Marker file that `agent.server.auditor` writes when the state has diverged. It prevents a restart on that state."""
 

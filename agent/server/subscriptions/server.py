@@ -74,6 +74,8 @@ class SubscriptionServer:
         self._queued = QueuedBytes()
         self._sent_bytes = 0
         self.mark = 0
+        self.first_delay_s = 0.0
+        """The time after the start in which subscribers keep the results that they have."""
         self._published: trio.Event | None = None  # set after the next round
         self._repeats = RepeatedLog(_LOG)
         metrics.gauge("mesh.subscriptions.streams", lambda: float(len(self._connections)))
@@ -177,6 +179,7 @@ class SubscriptionServer:
 
     async def _confirm(self) -> None:
         """Pass requests to the publisher once the state is known to be at least as new as they are."""
+        await trio.sleep(self.first_delay_s)
         while True:
             if not self._unconfirmed:
                 self._has_requests = trio.Event()
