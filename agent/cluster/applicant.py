@@ -94,6 +94,8 @@ class Applicant:
         self._turn = trio.Lock()
         self._other_cluster = Caused("")
         self._once = OnceLog(_LOG)
+        self.denial = Caused("")
+        """The reason for which a server has last denied this agent, until one admits it."""
         self._inquiries = 0
         gossip.answer_greeting = self._answer_greeting
         gossip.resolve_key_mismatch = self._resolve_key_mismatch
@@ -271,7 +273,7 @@ class Applicant:
                 except MeshError as error:
                     errors.append(error)
                 else:
-                    self._pending, self._other_cluster = None, Caused("")
+                    self._pending, self._other_cluster, self.denial = None, Caused(""), Caused("")
                     return seeds
             raise self._failure(lead, errors)
 
@@ -287,9 +289,11 @@ class Applicant:
             return Unreachable(f"no server could admit this agent: {error}")
         if (cause := as_caused(error).cause) == Cause.OTHER:
             cause = _CAUSES.get(error.code, Cause.JOIN_REJECTED)
-        if cause in (Cause.NEEDS_APPROVAL, Cause.OTHER_CLUSTER):
+        self.denial = Caused(str(error), cause)
+        # A join that reaches another new server succeeds, and logs nothing.
+        if self._config.server or cause in (Cause.NEEDS_APPROVAL, Cause.OTHER_CLUSTER):
             self._once.log(str(error), logging.ERROR, "%s", str(error))
-        return Refused(Caused(str(error), cause), code=Code.JOIN_REJECTED)
+        return Refused(self.denial, code=Code.JOIN_REJECTED)
 
     async def _contact(self, server: Address, lead: _Lead) -> tuple[str, ...]:
         port = self._port
@@ -346,9 +350,9 @@ class Applicant:
         elif self._port.given.shown:
             step = f"to move this host there, move its data directory elsewhere, and {JOIN_TOKEN_ADVICE}"
         elif self._port.trust.needs_tokens:
+            use = "run `mesh join TOKEN`" if self._config.is_installed else "restart its agent with `-join-token TOKEN`"
             create = f"`mesh join-token create -replace -node {self._config.node_name}`"
-            use = "run `mesh join` with the token" if self._config.is_installed else "restart with the -join-token"
-            step = f"to move this host there with its services, {use} of {create}"
+            step = f"to move this host there with its services, {use}; on that server, {create} prints the token"
         else:
             step = f"to move this agent there, run `mesh join {server[0]}`"
         text = f"the server at {server[0]} belongs to another cluster than this agent, as after a rebuild"

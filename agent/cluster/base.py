@@ -177,7 +177,7 @@ class Cluster:
 
     def join_statistics(self) -> dict[str, str]:
         """Return the `join` section of /v1/agent/self: why the latest join failed, and why the agent is no member."""
-        error = self.applicant.problem or as_caused(self.gossip.join_error)
+        error = self.applicant.problem or as_caused(self.gossip.join_error) or self.applicant.denial
         return {
             "last_error": str(error)[:JOIN_ERROR_CHARS_MAX],
             "cause": error.cause if error else "",

@@ -64,6 +64,10 @@ _KEYRING: Final = "serf/local.keyring"
 _USED_FILE: Final = "restore-used"  # in the raft folder: `mesh agent -restore` has had its effect
 _CONNECT_S: Final = 2.0
 _STARTING_S: Final = 10.0  # between the opening of a server's RPC port and its first response
+_INSTEAD: Final = (
+    "Run `mesh snapshot restore` there, or recover its quorum if it has no leader. To test a backup, run "
+    "`mesh snapshot verify`"
+)
 _NEW_KEYS: Final = "-new-keys restores it, but every client must then join again"
 
 
@@ -105,7 +109,7 @@ def restore_cluster(changes: Changes, backup: RestoreSource, *, node: str, addre
     config = AgentConfig(node_name=node, bind_address=address, advertise_address=address, data_dir=str(DATA_DIR))
     report = "\n".join(_next_steps(store, membership, new_keys=backup.new_keys, is_installed=True))
     if running := _running_server(config, membership):
-        raise Refused(running)
+        raise Refused(f"{running}. {_INSTEAD}")
     if membership.servers:
         text = "If they still run, this server disables them as soon as it reaches them"
         click.echo(f"Note: no response from the servers {_listed(membership.servers)}. {text}", err=True)
@@ -150,10 +154,12 @@ def restore_agent(config: AgentConfig, backup: RestoreSource, key_argument: str 
     prepare_data_dir(config)
     try:
         with locked_data_dir(config.data_dir):
-            raft.mkdir(mode=0o700, exist_ok=True)
-            if not (require_own_folder(raft, config.datacenter) or state_in_folder(raft).cluster_id):
+            if not (
+                raft.exists() and (require_own_folder(raft, config.datacenter) or state_in_folder(raft).cluster_id)
+            ):
                 backup = replace(backup, recovery_key=read_recovery_key(key_argument), gossip_key=config.gossip_key)
                 click.echo(_restore_or_join(config, backup), err=True)
+                raft.mkdir(mode=0o700, exist_ok=True)
                 replace_file(raft / _USED_FILE, b"")
             elif (raft / _USED_FILE).exists():
                 click.echo(
@@ -196,7 +202,7 @@ def _restore_or_join(config: AgentConfig, backup: RestoreSource) -> str:
             write_data_dir(config, meta, store, membership, runtime)
             return "\n".join(lines)
     if not (config.retry_join or config.retry_join_lookups or config.join_token):
-        raise Refused(running)
+        raise Refused(f"{running}. To join it, use -retry-join or -join-token. {_INSTEAD}")
     return f"Note: this server joins its cluster, and does not restore {backup.path}: {running}"
 
 
@@ -313,10 +319,7 @@ def _running_server(config: AgentConfig, membership: Membership) -> str:
                     raise Refused(f"{text} does not respond, and may restore too; use -restore on one server") from None
                 continue
             if agents.is_signed_by(certificate, roots):
-                return (
-                    f"the server {names.get(address, address[0])} still runs at {text}. Run `mesh snapshot restore` "
-                    "there, or recover its quorum if it has no leader. To test a backup, run `mesh snapshot verify`"
-                )
+                return f"the server {names.get(address, address[0])} still runs at {text}"
     return ""
 
 

@@ -94,6 +94,8 @@ def check_connection(
     if not leader and (step := join.get("next_step")):
         kind = kinds.JOIN_NEEDS_APPROVAL if join["cause"] == Cause.NEEDS_APPROVAL else kinds.OTHER_CLUSTER
         yield Finding.of(kind, join["last_error"], step)
+    elif not leader and is_among_new_servers and join["last_error"]:
+        yield _check_join(join["last_error"], join["cause"], has_leader=False)
     if not leader and (join.get("next_step") or is_among_new_servers):
         yield Finding.of(kinds.NO_LEADER, "no leader is known", "make this agent join its cluster")
         return

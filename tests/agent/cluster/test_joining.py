@@ -68,6 +68,40 @@ async def test_a_join_token_admits_a_machine_and_gives_it_the_join_addresses(tmp
             assert (await join(restarted)).retry_join == (f"{host}:{port}",)
 
 
+async def test_a_token_moves_a_client_to_its_cluster_once(tmp_path, caplog):
+    def roots():
+        return load_identity(tmp_path).trust.roots
+
+    async with world(expect=1) as lost, world(expect=1) as cluster:
+        former, server = await closed(lost), await closed(cluster)
+        config = machine(await token_of(former), data_dir=str(tmp_path), retry_join=("127.0.0.1:1",))
+        await join(config)
+
+        await join(replace(config, join_token=await token_of(server, node="another")))
+        assert roots() == former.cluster.port.trust.roots
+        assert "not new. The agent stays in its former cluster" in caplog.text
+
+        config = replace(config, join_token=await token_of(server, uses=2))
+        assert "{}:{}".format(*server.cluster.gossip.address) in (await join(config)).retry_join
+        assert roots() == server.cluster.port.trust.roots
+        await server.kill()
+        caplog.clear()
+        await join(config)
+        assert "join token" not in caplog.text
+
+
+async def test_a_member_does_not_use_a_new_token_of_its_own_cluster(tmp_path):
+    async with world(expect=1) as cluster:
+        server = await closed(cluster)
+        await join(machine(await token_of(server), data_dir=str(tmp_path)))
+        config = machine(await token_of(server), data_dir=str(tmp_path))
+        await join(config)
+        saved = load_identity(tmp_path)  # as after a rotation of the CA
+        save_identity(tmp_path, replace(saved, trust=replace(saved.trust, roots=())))
+        await join(config)
+        assert uses_left(server) == 1
+
+
 async def test_a_token_whose_servers_are_gone_is_used_at_those_that_a_lookup_finds():
     async with world(expect=1) as cluster:
         token, _, address = (await token_of(await closed(cluster))).partition("@")
