@@ -14,11 +14,11 @@ found an empty cluster once the last former server is gone. It stores that fact,
 
 import logging
 from collections.abc import Callable
-from pathlib import Path
 
 import trio
 
 from agent.cluster.gossip.servers import ServerList, ServerMember
+from agent.common.config import AgentConfig
 from agent.common.rpc import RpcPool
 from agent.common.rpc.calls import CALLS, BootstrapCall, BootstrapResponse, decode_result
 from agent.server.raft.driver import RaftDriver
@@ -40,15 +40,15 @@ class Bootstrapper:
     """A task that bootstraps Raft once all expected servers are present and agree."""
 
     def __init__(
-        self, raft: RaftDriver, servers: ServerList, pool: RpcPool, *, node_id: str, expect: int, folder: Path | None
+        self, raft: RaftDriver, servers: ServerList, pool: RpcPool, config: AgentConfig, *, node_id: str
     ) -> None:
         self._raft = raft
         self._servers = servers
         self._pool = pool
         self._node_id = node_id
-        self._expect = expect
+        self._expect = config.expected_voters
         self._once = OnceLog(_LOG)
-        self._path = None if folder is None else folder / AWAITING_FILE
+        self._path = None if config.raft_folder is None else config.raft_folder / AWAITING_FILE
         self._awaits_cluster = self._path is not None and self._path.exists()
         self.is_kept_waiting: Callable[[], bool] = lambda: False
         """Callback that is true once an existing cluster has responded, and has not admitted this server."""

@@ -246,14 +246,7 @@ class ServerCluster(Cluster):
             leadership=self.leadership,
             raft_folder=config.raft_folder,
         )
-        self._bootstrapper = Bootstrapper(
-            self.raft,
-            self.servers,
-            self._pool,
-            node_id=node_id,
-            expect=config.expected_voters,
-            folder=config.raft_folder,
-        )
+        self._bootstrapper = Bootstrapper(self.raft, self.servers, self._pool, config, node_id=node_id)
         self.servers.serves = lambda server: server.cluster_id in ("", self.store.cluster_id)
         secondaries = self._remote.older_agents if config.token_datacenter == config.datacenter else tuple
         self._formats = ClusterFormats(self.servers, self.raft, lambda: self.store.formats, secondaries)

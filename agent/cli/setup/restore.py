@@ -154,21 +154,16 @@ def restore_agent(config: AgentConfig, backup: RestoreSource, key_argument: str 
     prepare_data_dir(config)
     try:
         with locked_data_dir(config.data_dir):
-            if not (
-                raft.exists() and (require_own_folder(raft, config.datacenter) or state_in_folder(raft).cluster_id)
-            ):
+            own_id = raft.exists() and (require_own_folder(raft, config.datacenter) or state_in_folder(raft).cluster_id)
+            if not own_id:
                 backup = replace(backup, recovery_key=read_recovery_key(key_argument), gossip_key=config.gossip_key)
                 click.echo(_restore_or_join(config, backup), err=True)
                 raft.mkdir(mode=0o700, exist_ok=True)
                 replace_file(raft / _USED_FILE, b"")
             elif (raft / _USED_FILE).exists():
-                click.echo(
-                    f"Note: -restore has been used, and is ignored. To restore again, move {raft} away", err=True
-                )
+                click.echo(f"Note: -restore was used before, and is ignored. To repeat it, move {raft} away", err=True)
             else:
-                raise Refused(
-                    f"{raft} has a cluster's data. To replace it, stop all servers and move their folders away"
-                )
+                raise Refused(f"{raft} has a cluster's data. To replace it, stop all servers and move each one's away")
     except (MeshError, OSError) as error:
         raise ConfigError(f"cannot restore {backup.path}: {error}") from error
 
@@ -180,12 +175,7 @@ def _restore_or_join(config: AgentConfig, backup: RestoreSource) -> str:
     wanted = {"datacenter": meta.datacenter, **membership.settings}
     own = {"datacenter": config.datacenter, "primary_datacenter": config.token_datacenter, **shared_settings(config)}
     # The restored data has the keys, the ACL mode, the default intention and a promoted primary.
-    stored = {
-        "encrypt",
-        "acl",
-        "default_intention_policy",
-        "primary_datacenter" if membership.agent_tls.primary else "",
-    }
+    stored = {"encrypt", "acl", "default_intention_policy", membership.agent_tls.primary and "primary_datacenter"}
     lacking = {key: value for key, value in wanted.items() if key not in stored and own.get(key) != value}
     advice = f"the former servers had other settings. Add a configuration file with {json.dumps(lacking)}"
     if lacking.keys() & {"datacenter", "primary_datacenter", "connect"}:

@@ -8,6 +8,7 @@ import trio
 import trio.testing
 
 from agent.cluster.gossip.servers import CLUSTER_TAG, ServerList, server_tags
+from agent.common.config import AgentConfig
 from agent.server.bootstrap import PATIENCE_S, Bootstrapper
 from mesh.errors import Unreachable
 from mesh.gossip.events import MemberJoined
@@ -41,12 +42,12 @@ async def test_a_server_without_a_cluster_eventually_logs_what_is_missing(
     said: str,
 ) -> None:
     servers, nobody = ServerList("dc1", random.Random(1)), SimpleNamespace(has_state=lambda: False)
-    pool = SimpleNamespace(call=unreachable)
+    pool, config = SimpleNamespace(call=unreachable), AgentConfig(node_name="s1", bootstrap_expect=expect)
     for one in (server("s1", expect), *others):
         servers.handle_event(one)
     with trio.move_on_after(PATIENCE_S - 1):
-        await Bootstrapper(nobody, servers, pool, node_id="s1", expect=expect, folder=None).run()
+        await Bootstrapper(nobody, servers, pool, config, node_id="s1").run()
     assert not caplog.messages
     with trio.move_on_after(3 * PATIENCE_S):
-        await Bootstrapper(nobody, servers, pool, node_id="s1", expect=expect, folder=None).run()
+        await Bootstrapper(nobody, servers, pool, config, node_id="s1").run()
     assert [said in text for text in caplog.messages] == [True] * bool(said)
