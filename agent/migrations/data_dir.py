@@ -27,9 +27,9 @@ from mesh.model.catalog import MESH_GATEWAY_KIND, Proxy, Service
 from mesh.model.check import NODE_MAINTENANCE_ID, SERVICE_MAINTENANCE_PREFIX, CheckDefinition
 from mesh.names import fold
 from mesh.rules.traffic.proxy_keys import respelled, respelled_upstream
-from mesh.state.migrations.causes import cause_in
 from mesh.wire import Codec, encode
 from mesh.workloads.lifecycle.instances import InstanceRecord
+lazy from mesh.state.migrations.causes import cause_in
 
 _LOG = logging.getLogger("mesh.migrations")
 

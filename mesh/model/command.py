@@ -296,14 +296,14 @@ class AgentKeySet(msgspec.Struct, frozen=True, tag=True):
     now_s: float
 
 
-class AdmissionsChange(msgspec.Struct, frozen=True, tag=True):
+class AdmissionsChange(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A command to end the admission entries with the IDs in `end`, and to store those in `put`.
 
     The list's index must equal `cas_index`. `now_s` is the leader's Unix time, by which expired entries are removed.
     """
 
-    put: tuple[AdmissionEntry, ...]
-    end: tuple[str, ...]
+    put: tuple[AdmissionEntry, ...] = ()
+    end: tuple[str, ...] = ()
     now_s: float
     cas_index: int
 

@@ -145,7 +145,7 @@ def capture(
             yield AgentTlsRows((agent_tls,))
         yield from map(AgentKeyRows, _batches(agent_keys))
         if admissions:  # an empty list differs from the first one
-            yield from (AdmissionRows(rows, admissions_index) for rows in list(_batches(admitted)) or [()])
+            yield from (AdmissionRows(rows=rows, index=admissions_index) for rows in list(_batches(admitted)) or [()])
         if sealed is not None:
             encrypted = sealed()
             yield SealedRows(rows=(encrypted,) if isinstance(encrypted, bytes) else encrypted)
@@ -438,7 +438,7 @@ class _Builder:
             case AgentKeyRows(rows):
                 for agent_key in rows:
                     self._store.agent_keys.restore_row(agent_key)
-            case AdmissionRows(rows, index):
+            case AdmissionRows(rows=rows, index=index):
                 self._store.admission_table = self._store.admission_table or AdmissionTable(index=index)
                 self._store.admission_table.put(rows)
             case RemoteClusterRows(rows):

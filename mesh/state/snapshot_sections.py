@@ -173,7 +173,7 @@ class AgentKeyRows(msgspec.Struct, frozen=True, tag=True):
     rows: tuple[AgentKey, ...]
 
 
-class AdmissionRows(msgspec.Struct, frozen=True, tag=True):
+class AdmissionRows(msgspec.Struct, frozen=True, kw_only=True, tag=True):
     """A snapshot section with entries of the admission list, and the list's index. Backups omit this section."""
 
     rows: tuple[AdmissionEntry, ...]

@@ -73,7 +73,6 @@ from mesh.state.replication.overruled_intentions import Rules, overruling_intent
 from mesh.state.replication.replicas import ReplicaTable
 from mesh.state.summaries import Summaries
 from mesh.state.tables.acl import AclTable
-from mesh.state.tables.admissions import AdmissionTable, first_admissions
 from mesh.state.tables.agent_keys import AgentKeyTable
 from mesh.state.tables.catalog import Catalog
 from mesh.state.tables.config import ROUTING_KINDS, ConfigTable, EntryKey
@@ -93,6 +92,7 @@ from mesh.state.watch import AGENT_TLS, AUTOPILOT, FORMATS, INTENTION_DEFAULT, W
 lazy from mesh.state.migrations.defaults import complete_defaults, migrate_defaults, with_lower_case_keys
 lazy from mesh.state.migrations.steps import migrate
 lazy from mesh.state.replication.overruled_entries import overrule_entries, require_no_weaker
+lazy from mesh.state.tables.admissions import AdmissionTable, first_admissions
 
 ENTRY_CHANGES_MAX = 4096  # recent changes to keep; a secondary that missed more compares all entries
 # In a secondary datacenter, these can change the primary's restrictions without changing a row of the tables.

@@ -151,7 +151,8 @@ class AdmissionList:
                 put = tuple(entry for entry in put if table.get(entry.entry_id) != entry)
                 if not put and not any(map(table.get, end)):
                     return
-                command: Command = (wanted := AdmissionsChange(put, tuple(end), self._unix_time_s(), table.index))
+                wanted = AdmissionsChange(put=put, end=tuple(end), now_s=self._unix_time_s(), cas_index=table.index)
+                command: Command = wanted
                 if not self.is_stored:
                     (table := first_admissions(state)).apply(wanted, 0)
                     command = AgentTlsSet(with_admissions(state, table), cas_index=state.modify_index)

@@ -24,7 +24,9 @@ def host(name):
 
 
 def change(store, index, put=(), end=(), now_s=0.0):
-    return store.apply(index, AdmissionsChange(tuple(put), tuple(end), now_s, store.admissions.index), set())
+    return store.apply(
+        index, AdmissionsChange(put=tuple(put), end=tuple(end), now_s=now_s, cas_index=store.admissions.index), set()
+    )
 
 
 def ids(store):
@@ -50,12 +52,12 @@ def test_the_first_change_moves_the_earlier_tokens_and_approvals_to_the_list(sto
 def test_the_earlier_form_loses_nothing_and_requires_tokens_once_the_key_has_ended():
     table = first_admissions(STATE)
     assert with_admissions(STATE, table) == STATE
-    table.apply(AdmissionsChange((), ("key:client", "network:private", "0123abcd"), 0.0, 0), 1)
+    table.apply(AdmissionsChange(end=("key:client", "network:private", "0123abcd"), now_s=0.0, cas_index=0), 1)
     assert with_admissions(STATE, table) == AgentTls(clients_by_token=True, admission=Admission(approvals=(APPROVAL,)))
 
 
 def test_a_change_removes_expired_entries_and_a_stale_change_does_nothing(store):
-    stale = AdmissionsChange((host("late"),), (), 0.0, store.admissions.index)
+    stale = AdmissionsChange(put=(host("late"),), now_s=0.0, cas_index=store.admissions.index)
     change(store, 3, now_s=600.0)
     store.apply(4, stale, set())
     assert ids(store) == {*LASTING, "0123abcd"}
