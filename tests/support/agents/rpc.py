@@ -11,9 +11,9 @@ from mesh.errors import ProtocolError
 from mesh.model.security.agent_tls import AgentTrust
 
 
-def port_tls() -> PortTls:
+def port_tls(node: str = "s1") -> PortTls:
     """Return the TLS settings of an agent with a self-signed certificate, which trusts no CA."""
-    shown = first_shown(load_identity(None), "s1", 0.0)
+    shown = first_shown(load_identity(None), node, 0.0)
     return PortTls(shown, AgentTrust(), datacenter="dc1", unix_time_s=float, find=lambda _: None)
 
 
