@@ -11,6 +11,7 @@ from collections.abc import AsyncIterator, Callable, Iterator
 from contextlib import ExitStack, asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from pathlib import Path
+from unittest.mock import patch
 
 import trio
 from msgspec.structs import replace
@@ -121,10 +122,13 @@ class Machine:
         """Fill the empty data directory as `mesh agent -restore` does before the start."""
 
         def run() -> None:
-            with self._host.entered():
+            with self._host.entered(), patch("agent.cli.setup.restore.Runtime", self._runtime):
                 restore_agent(self._configured({}), backup, None)
 
         await trio.to_thread.run_sync(run)
+
+    def _runtime(self) -> ShiftedRuntime:
+        return ShiftedRuntime(lambda: self._site.clock_shift_s)
 
     def _configured(self, once: dict[str, object]) -> AgentConfig:
         defaults = {
@@ -150,7 +154,7 @@ class Machine:
 
     async def _serve(self) -> None:
         """Start the cluster parts in the order of `agent.app`."""
-        runtime = ShiftedRuntime(lambda: self._site.clock_shift_s)
+        runtime = self._runtime()
         prepare_data_dir(self._config)
         own_id, metrics = node_id(self._config, runtime.new_uuid), Metrics(runtime.unix_time_s)
         config = await joined_by_token(self._config, runtime)
