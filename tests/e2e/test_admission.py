@@ -106,6 +106,12 @@ def test_an_operator_adds_and_ends_a_network_and_the_gossip_key(server):
     assert "must be a CIDR" in server.mesh("mesh admission add -network=10.78.0.1/24", status=1)
 
 
+def test_forgetting_the_agent_ca_first_lists_the_join_tokens_that_name_it(server):
+    token_id = server.mesh("mesh join-token create").split(".")[3]
+    assert token_id not in server.mesh("mesh tls rotate")
+    assert f"Forgetting the old CA cuts:\n  joining by {token_id}" in server.mesh("mesh tls rotate -forget")
+
+
 def test_a_wiped_server_that_no_retry_join_yields_needs_an_approval_even_in_the_first_hour(net):
     fast = '-hcl=autopilot { server_stabilization_time = "0s" }'
     servers = [net.start(f"s{n}", n, "-server", "-bootstrap-expect=3", net.seed(0), fast) for n in range(3)]

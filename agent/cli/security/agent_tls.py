@@ -125,10 +125,14 @@ def prefer(**_: object) -> None:
 @click.option(
     "-forget", is_flag=True, help="Stop trusting the old CA once running agents have renewed. For a leaked key."
 )
+@yes_flag
 @api_flags
 def rotate(*, forget: bool, **_: object) -> None:
     """Rotate the CA for agent certificates. All agents renew their certificates immediately."""
-    connect().put(f"{TLS}/rotate", {"forget": ""} if forget else None)
+    api = connect()
+    tokens = [entry for entry in read_entries(api) if forget and entry["Kind"] == "token"]  # each names the old CA
+    confirm_cut("Forgetting the old CA", [f"joining by {one['ID']}: {described(one)}" for one in tokens], "Continue?")
+    api.put(f"{TLS}/rotate", {"forget": ""} if forget else None)
     result = "The old one is no longer trusted." if forget else "Agents are renewing their certificates."
     click.echo(f"The agent CA was rotated. {result}")
 
