@@ -96,6 +96,8 @@ class Applicant:
         self._once = OnceLog(_LOG)
         self.denial = Caused("")
         """The reason for which a server has last denied this agent, until one admits it."""
+        self.operators_joins = 0
+        """The number of `mesh join` commands in flight."""
         self._inquiries = 0
         gossip.answer_greeting = self._answer_greeting
         gossip.resolve_key_mismatch = self._resolve_key_mismatch
@@ -192,7 +194,7 @@ class Applicant:
         finally:
             self._inquiries -= 1
         if greeting.pin and not greeting.servers and trust.has_generated_key and self._referral():
-            if is_named:
+            if is_named and (self.operators_joins or not trust.revoked):  # `retry_join` may still name a revoked host
                 return await self._vouch_for(endpoint, greeting.pin)
             # A member that has lost its data may have no seed address, and can then ask for an approval.
             await self._greet(endpoint, Greeting(pool=self._config.datacenter, servers=self._referral()))

@@ -259,7 +259,11 @@ class Cluster:
 
     async def join(self, address: str) -> None:
         """Join the LAN pool of the agent at an address that an operator has named. Raises MeshError."""
-        await self.gossip.join([address])
+        self.applicant.operators_joins += 1
+        try:
+            await self.gossip.join([address])
+        finally:
+            self.applicant.operators_joins -= 1
 
     def reload_certificate(self, files: RpcTls) -> None:
         """Reread the certificate files configured in `tls.internal_rpc`. Raises ConfigError if one is unusable."""

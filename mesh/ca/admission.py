@@ -123,18 +123,18 @@ def can_use(entry: AdmissionEntry, node: str, address: str, place: Place) -> boo
             return is_own(entry, node) or _is_in(address, entry.address)
         case "network":
             may_reach = entry.address == PRIVATE or (not address and entry.address not in _PLACES)
-            return may_reach or _has_host(entry, address, place) or fold(node) in entry.admitted
+            return may_reach or _has_host(entry, address, place) or _has_admitted(entry, node)
         case "token":
             return _has_admitted(entry, node)
         case "key":
             return True
 
 
-def _has_admitted(token: AdmissionEntry, node: str) -> bool:
-    """Return whether the node has used the token, or may have."""
-    if MANY in token.admitted:
-        return fnmatchcase(fold(node), fold(token.node))
-    return fold(node) in (*token.admitted, *(fold(use.node) for use in token.recent))
+def _has_admitted(entry: AdmissionEntry, node: str) -> bool:
+    """Return whether the node has used a shared entry, or may have."""
+    if MANY in entry.admitted:
+        return fnmatchcase(fold(node), fold(entry.node))
+    return fold(node) in (*entry.admitted, *(fold(use.node) for use in entry.recent))
 
 
 def _has_host(network: AdmissionEntry, address: str, place: Place) -> bool:

@@ -46,6 +46,7 @@ from agent.upgrade.members import request_nodes
 from agent.upgrade.stored_state import state_in_folder
 from mesh.acl.owners import name_of
 from mesh.ca import agents
+from mesh.ca.authority import trust_domain
 from mesh.ca.svid import load_certificate
 from mesh.errors import ConfigError, InvalidIdentity, MeshError, Refused, Unreachable
 from mesh.gossip.fields import host_of
@@ -108,7 +109,7 @@ def restore_cluster(changes: Changes, backup: RestoreSource, *, node: str, addre
     meta, store, membership = _read(backup, runtime)
     config = AgentConfig(node_name=node, bind_address=address, advertise_address=address, data_dir=str(DATA_DIR))
     report = "\n".join(_next_steps(store, membership, new_keys=backup.new_keys, is_installed=True))
-    if running := _running_server(config, membership):
+    if running := _running_server(config, membership, store.cluster_id):
         raise Refused(f"{running}. {_INSTEAD}")
     if membership.servers:
         text = "If they still run, this server disables them as soon as it reaches them"
@@ -188,7 +189,7 @@ def _restore_or_join(config: AgentConfig, backup: RestoreSource) -> str:
     # The open port shows other servers that this one restores. The imports would delay the agent's opening it again.
     import_module("agent.app"), import_module("agent.server.opening")
     with listen_tcp(config.bind_address, config.ports.server, socket.SOMAXCONN):
-        if not (running := _running_server(config, membership)):
+        if not (running := _running_server(config, membership, store.cluster_id)):
             write_data_dir(config, meta, store, membership, runtime)
             return "\n".join(lines)
     if not (config.retry_join or config.retry_join_lookups or config.join_token):
@@ -288,7 +289,7 @@ def _new_membership(store: Store, runtime: Runtime, gossip_key: bytes) -> Member
     return Membership(agent_tls=state, lan_keys=(gossip_key or secrets.token_bytes(32),), settings=settings)
 
 
-def _running_server(config: AgentConfig, membership: Membership) -> str:
+def _running_server(config: AgentConfig, membership: Membership, cluster_id: str) -> str:
     """Describe a server of the backup's cluster that still runs, whose clients would abandon it, or return "".
 
     Raises Refused if a server in `retry_join` seems to restore at the same time.
@@ -296,6 +297,7 @@ def _running_server(config: AgentConfig, membership: Membership) -> str:
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.check_hostname, context.verify_mode = False, ssl.CERT_NONE
     roots = tuple(root.certificate_pem for root in membership.agent_tls.roots)
+    identity = f"spiffe://{trust_domain(cluster_id)}/agent/server/".encode()  # also under a later agent CA
     names, configured = trio.run(_possible_servers, config, membership)
     for address in dict.fromkeys((*names, *configured)):
         text = join_address(address)
@@ -308,7 +310,7 @@ def _running_server(config: AgentConfig, membership: Membership) -> str:
                 if address in configured:
                     raise Refused(f"{text} does not respond, and may restore too; use -restore on one server") from None
                 continue
-            if agents.is_signed_by(certificate, roots):
+            if identity in certificate.tbs_certificate_bytes or agents.is_signed_by(certificate, roots):
                 return f"the server {names.get(address, address[0])} still runs at {text}"
     return ""
 

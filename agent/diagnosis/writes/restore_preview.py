@@ -38,4 +38,7 @@ def preview_restore(
         deleted=[entry for key, entry in before.items() if key not in after],
         restored=[*intentions.values()],
     )
-    return report, ending_access(current, restored), proposal
+    ended = ending_access(current, restored)
+    if restored.roots is not current.roots:
+        ended = ("this cluster's service CA, virtual IPs and tokens, because the snapshot is another cluster's", *ended)
+    return report, ended, proposal

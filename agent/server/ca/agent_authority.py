@@ -101,6 +101,16 @@ RENEWAL_WAIT_S = 30.0  # for all running clients to renew before the old CA is d
 RENEWAL_RESUME_S = 600.0  # within this time, a repeated request goes on waiting and does not rotate again
 RENEWAL_SETTLE_S = 1.0  # for the last certificate to reach its agent, and for the servers to sign their own
 FORGOTTEN_S = agents.LEAF_LIFE_S  # a retired root stays trusted this long, until all its certificates have expired
+_NO_REPORT = AgentTlsReport(
+    has_authority=True,
+    required=False,
+    servers_by_token=False,
+    gossip_encrypted=False,
+    members=(),
+    tokens=(),
+    revoked={},
+    datacenters=(),
+)
 
 
 def trust_of(store: Store, now_s: float, given: tuple[str, ...] = ()) -> AgentTrust:
@@ -536,13 +546,14 @@ class AgentAuthority:
                 await self._admissions.add(action)
             case EndAdmission():
                 await self._admissions.end(action.entry_id, is_leaving=action.is_leaving)
+                return _NO_REPORT  # a leaving agent has no permission to read one
             case ApproveHost():
                 await self._admissions.approve(action)
             case RequireTls():
                 await self._require(action)
             case RevokeAgent(node=node, compromised=compromised):
                 is_repeated = is_revoked(self._store, node) and fold(node) in self._store.agent_tls.compromised
-                await self._revoke(node, is_compromised=compromised and not is_repeated)
+                await self._revoke(node, is_compromised=compromised)
                 if compromised and not is_repeated:  # a revoked node has nothing from a later key
                     await self._mark_compromised(node)
             case RotateAuthority(forget):

@@ -1,7 +1,7 @@
 """The admission list's entries for members, by which a host returns after it has lost its data directory."""
 
 import logging
-from collections.abc import Callable, Collection, Iterable, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import suppress
 from functools import partial
 from typing import Final
@@ -14,9 +14,11 @@ from agent.common.config import AgentConfig
 from agent.common.rpc.calls import JoinCall
 from agent.server.ca.admission_list import AdmissionList, Change
 from agent.server.ca.node_names import revoked_names
+from agent.server.leader.voters import RECONCILE_INTERVAL_S, SERVERS_MIN
 from agent.server.raft.driver import RaftDriver
 from agent.system.net.addresses import join_address, split_address
 from agent.system.net.endpoints import resolve
+from agent.system.tasks.ticks import tick_after
 from mesh.ca.admission import is_in_effect
 from mesh.errors import MeshError, Unreachable
 from mesh.gossip.events import GossipEvent, MemberFailed, MemberJoined, MemberLeft, MemberReaped, MemberUpdated
@@ -31,6 +33,10 @@ _LOG = logging.getLogger("mesh.ca")
 RETRY_S: Final = 0.5
 BATCH_MAX: Final = 1000  # entries in one write
 LOOKUP_S: Final = 8.0  # less than a joining agent waits for its response
+
+
+def _hosts(rpc_addresses: Iterable[str]) -> set[str]:
+    return {found[0] for found in map(split_address, rpc_addresses) if found}
 
 
 class MemberEntries:
@@ -56,6 +62,7 @@ class MemberEntries:
         self._stored: dict[str, AdmissionEntry] = {}  # by the names of live members
         self._has_pending = trio.Event()
         self._lookup = trio.Lock()
+        self._configuration_index = -1  # of Raft, at the last look
 
     def handle_event(self, event: GossipEvent) -> None:
         """Queue a member that has appeared or changed, and forget one that has failed or left."""
@@ -75,6 +82,7 @@ class MemberEntries:
             batch = [*ready][:BATCH_MAX] if self._admissions.is_stored else []
             try:
                 await self._admissions.change(partial(self._entries, batch))
+                await self._end_replaced()
             except MeshError as error:
                 _LOG.debug("storing the members' admission entries: %s", error)
             else:
@@ -86,7 +94,17 @@ class MemberEntries:
             if self._pending:
                 await trio.sleep(RETRY_S)
             else:
-                await self._has_pending.wait()
+                with trio.move_on_at(tick_after(RECONCILE_INTERVAL_S)):
+                    await self._has_pending.wait()
+
+    async def _end_replaced(self) -> None:
+        """End the entries of the servers that Raft no longer has, once the cluster has enough voters without them."""
+        status = self._raft.status
+        needed = self._store.autopilot.min_quorum or max(SERVERS_MIN, self._config.bootstrap_expect)
+        if status.configuration_index != self._configuration_index and len(status.voters) >= needed:
+            current = _hosts((status.voters | status.learners).values())
+            await self._end_servers(lambda address: address not in current)
+        self._configuration_index = status.configuration_index
 
     def _awaits_raft(self, member: Member) -> bool:
         """Return whether a member claims to be a server, which only Raft's configuration proves."""
@@ -101,10 +119,8 @@ class MemberEntries:
             return (), ()
         revoked, entries = set(map(fold, revoked_names(self._store))), []
         for member in members:
-            server, key = (
-                parse_server(member, self._config.datacenter),
-                self._store.agent_keys.rows.get(fold(member.name)),
-            )
+            server = parse_server(member, self._config.datacenter)
+            key = self._store.agent_keys.rows.get(fold(member.name))
             has_key = key is not None and key.pin == member.tags.get(PIN_TAG) and member.tags.get(TLS_TAG) == CERTIFIED
             is_entitled = not server.is_replica if server else has_key  # a founding server has no stored key
             if member.status == "alive" and is_entitled and fold(member.name) not in revoked:
@@ -112,23 +128,23 @@ class MemberEntries:
                 entries.append(AdmissionEntry(kind="host", role=role, node=member.name, address=member.address))
         return [entry for entry in entries if self._stored.get(entry.node) != entry], ()
 
-    async def end_servers(self, rpc_addresses: Collection[str]) -> None:
+    async def end_servers(self, rpc_addresses: Iterable[str]) -> None:
         """End the entries of the servers that an operator has removed from Raft."""
-        if hosts := {found[0] for found in map(split_address, rpc_addresses) if found}:
-            entries = self._store.admissions.hosts.values()
-            ended = [entry.entry_id for entry in entries if entry.role == "server" and entry.address in hosts]
-            await self._admissions.change(lambda: ((), ended))
+        if hosts := _hosts(rpc_addresses):
+            await self._end_servers(hosts.__contains__)
+
+    async def _end_servers(self, is_gone: Callable[[str], bool]) -> None:
+        entries = self._store.admissions.hosts.values()
+        ended = [entry.entry_id for entry in entries if entry.role == "server" and is_gone(entry.address)]
+        await self._admissions.change(lambda: ((), ended))
 
     async def fills_vacancy(self, call: JoinCall) -> bool:
         """Return whether a former server would take its own place as a voter, and `retry_join` yields its address."""
         node, address, own = call.node, call.source, self._store.admissions.get(host_id(call.node))
         if own is None or (own.role, own.address) != (call.role, address) or own.role != "server":
             return False
-        voters = [found[0] for found in map(split_address, self._raft.status.voters.values()) if found]
-        has_room = len(voters) < (self._store.autopilot.min_quorum or self._config.bootstrap_expect)
-        is_replaced = any(one.address == address and fold(one.name) != fold(node) for one in self._admissions.servers())
-        if is_replaced or not (address in voters or has_room):
-            return False
+        if any(one.address == address and fold(one.name) != fold(node) for one in self._admissions.servers()):
+            return False  # another server has taken its machine
         with trio.move_on_after(LOOKUP_S):
             async with self._lookup:
                 texts = list(self._config.retry_join)

@@ -132,6 +132,16 @@ async def test_a_wiped_server_does_not_restore_beside_a_server_that_only_a_clien
     assert not lost.restored_id()
 
 
+async def test_new_keys_do_not_restore_beside_a_running_server_of_the_same_cluster(lost, capsys):
+    await lost.start()
+    await lost.save()
+    lost.backup = replace(lost.backup, new_keys=True)
+    own = {"bind_address": (address := loopback_address()), "advertise_address": address}
+    await lost.restore(retry_join=("127.0.0.1",), ports=Ports(server=lost.server.cluster.rpc_port), **own)
+    assert "joins its cluster" in capsys.readouterr().err
+    assert not lost.restored_id()
+
+
 async def test_two_servers_do_not_restore_at_the_same_time(lost, monkeypatch):
     monkeypatch.setattr(restore, "_STARTING_S", 0.1)
     await lost.start()

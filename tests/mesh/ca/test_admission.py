@@ -95,6 +95,11 @@ def test_a_server_returns_only_under_its_name_from_its_private_address_and_to_a_
     assert verdict(Candidate(role="server", **RETURNING | change), Policy()) is WAITS
 
 
+def test_any_host_may_have_used_a_network_with_too_many_users_to_record():
+    network = AdmissionEntry(kind="network", role="client", address="10.1.0.0/16", admitted=("*",))
+    assert can_use(network, "behind-nat", "192.168.0.2", "private")
+
+
 def test_a_clients_entry_admits_no_server():
     entries = [entry for entry in ENTRIES if entry.role == "client"]
     assert verdict(Candidate(role="server", **RETURNING), Policy(), entries=entries) is WAITS

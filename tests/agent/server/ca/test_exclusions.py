@@ -94,4 +94,5 @@ async def test_no_address_admits_a_server(tmp_path, exclusion):
             pin = successor.cluster.applicant._certificate.pin
             await servers[0].operate(ApproveHost(node="s4", role="server", pin=pin))
             await wait_for(lambda: unsettled([*servers, successor]))
+            await wait_for(lambda: servers[0].cluster.store.admissions.get("host:s3"))  # so no later vacancy admits it
         await assert_excluded(former, servers[0], "waits for an approval.* -role=server")
