@@ -42,6 +42,7 @@ from mesh.model.command import AclModeSet, KvSet, RestoreChunk, RestoreEnd
 from mesh.model.query import ListKv, ReadOptions
 from mesh.model.security.acl import AclMode
 from tests.support.agents.separate_hosts import Machine, Site, site, unsettled, wait_for
+from tests.support.host.deadlines import DEADLINE_S
 from tests.support.host.namespaces import needs_namespaces
 
 pytestmark = [pytest.mark.slow, pytest.mark.extended, needs_namespaces]
@@ -50,6 +51,7 @@ SEEDS = range(*map(int, os.environ.get("SECOND_DAY_SEEDS", "0:4").split(":")))
 KINDS = ("plain", "keyed", "secured", "init")
 EVENTS = 5
 DAY_S = 86_400.0
+REBUILD_S = 10.0  # a restore revokes only the servers that were certified more than 2 s before it
 RETRIES_S = 1.2  # a denied host makes another attempt within this time
 MANAGEMENT_TOKEN = "5e2f7c1a-3b4d-4e6f-8a9b-0c1d2e3f4a5b"
 _LOG = logging.getLogger("mesh.operator")
@@ -286,8 +288,9 @@ class Operator:
             await self.stop(absent)  # a client obtains a generated key by itself
             await self.wait_until_gone(absent)
         for action, key in (("install-key", new), ("use-key", new), ("remove-key", old)):
-            reports = await self.leader.ask(KeyringCall(action, key))
-            assert not any(report.problem for report in reports), reports
+            with trio.fail_after(DEADLINE_S):  # a gossip query can miss a member, and the operator then repeats it
+                while any(report.problem for report in await self.leader.ask(KeyringCall(action, key))):
+                    self.note(f"  {action} again")
         self.own_key = self.own_key and new
         if absent:
             await absent.start()
@@ -329,6 +332,7 @@ class Operator:
         for server in self.servers:
             await server.kill()
             server.wipe()
+        self.site.clock_shift_s += REBUILD_S
         self.note(f"  on {first}")
         keyring = clients[0].data_dir / "serf/local.keyring"  # absent while the key is still that in `encrypt`
         await first.restore(RestoreSource(path=path, keyring=keyring if keyring.exists() else None))
@@ -437,5 +441,5 @@ async def test_data_stays_and_each_host_returns_unless_it_is_compromised(tmp_pat
             await operator.run()
         except BaseException as error:
             _LOG.error("== %r", error)
-            error.add_note("\n".join((f"SECOND_DAY_SEEDS={seed}:{seed + 1}, a {kind} cluster", *operator.history)))
+            error.add_note("\n".join((f"SECOND_DAY_SEEDS={seed}:{seed + 1}, of the kind {kind}", *operator.history)))
             raise
