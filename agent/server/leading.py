@@ -9,6 +9,7 @@ from agent.common.config import AgentConfig
 from agent.common.definitions import configured_entries
 from agent.common.rpc import RpcPool
 from agent.server.acme.issuing import CertificateIssuing
+from agent.server.ca.admission_list import AdmissionList
 from agent.server.ca.duties import CertificateAuthority
 from agent.server.leader.catalog import CatalogReconciler
 from agent.server.leader.duties import LeaderDuties
@@ -42,6 +43,7 @@ class Server(Protocol):
     servers: ServerList
     voters: VoterReconciler
     backend: ServerBackend
+    admissions: AdmissionList
 
 
 def make_duties(
@@ -73,6 +75,7 @@ def make_duties(
             own_name=config.node_name,
             reconnect=server.gossip.reconnect,
             responding=server.gossip.responding,
+            is_unadmitted=server.admissions.is_unadmitted,
             reconnect_timeout_s=config.gossip_lan.reconnect_timeout_s,
         ),
         voters=server.voters,

@@ -68,7 +68,7 @@ def _overview(uses: list[dict[str, Json]], calls: list[dict[str, Json]]) -> None
         number = int(str(use["Count"]))
         counts[str(use["AccessorID"])] = (allowed, denied + number) if use["Refused"] else (allowed + number, denied)
     if not counts and not calls:
-        click.echo("No usage is recorded. Usage is recorded only in warn mode: mesh acl mode warn")
+        click.echo("No usage is recorded yet. Agents record it only in warn mode; see `mesh acl mode`.")
     for accessor, (allowed, denied) in sorted(counts.items()):
         name = ANONYMOUS if accessor == ANONYMOUS_ACCESSOR else accessor
         if accessor == UNKNOWN:

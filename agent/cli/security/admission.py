@@ -45,7 +45,7 @@ def described(entry: Entry) -> str:
 def ended_by_requirement(api: Api, *, ends_client_key: bool = False) -> list[str]:
     """Describe the entries that are in use, and admit no host once certificates are required."""
     entries, lines = read_entries(api), []
-    if hosts := [entry["Node"] for entry in entries if entry["Kind"] == "host"]:
+    if hosts := sorted({entry["Node"] for entry in entries if entry["Kind"] == "host"}):
         lines.append(
             f"joining without a join token, after the loss of a data directory: {format_list(hosts, NAMED_MAX)}"
         )

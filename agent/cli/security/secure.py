@@ -101,7 +101,8 @@ def _plan_renewal(
         return _Renewal(has_generated_root, ())
     revoked = tls["Revoked"] if isinstance(tls["Revoked"], list) else []
     members = rows_of(tls["Members"])
-    down = [one for one in members if one["Status"] == "failed" and one["Node"] not in revoked]
+    admitted = (one for one in members if one["Speaks"] == "certified" or not tls["Required"])
+    down = [one for one in admitted if one["Status"] == "failed" and one["Node"] not in revoked]
     if down and otherwise:
         names = ", ".join(str(one["Node"]) for one in down[:_NAMES_SHOWN])
         is_remote = any(one["Datacenter"] != members[0]["Datacenter"] for one in down)  # the local agents come first

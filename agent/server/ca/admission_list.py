@@ -116,7 +116,7 @@ class AdmissionList:
         by_token: dict[AgentRole, bool] = {"server": state.servers_by_token, "client": state.clients_by_token}
         return Policy(
             key_source="generated" if admission.gossip_key else "operator" if keys else "none",
-            is_key_exposed=any(gossip_digest(key) in state.gossip_digests.values() for key in keys),
+            is_key_exposed=self._is_key_exposed(),
             token_roles=tuple(role for role, needs_token in by_token.items() if needs_token),
             # Behind a load balancer, every caller seems to be in a private network.
             is_restricted=self.is_required or bool(self.external_addresses()),
@@ -240,6 +240,15 @@ class AdmissionList:
         return any(
             fold(name) == fold(node) or is_revoked(self._store, name, pin) for name in revoked_names(self._store)
         )
+
+    def is_unadmitted(self, member: Member) -> bool:
+        """Return whether a member may have joined gossip with nothing but the key of a compromised host."""
+        store, name = self._store, fold(member.name)
+        is_known = name in store.agent_keys.rows or name in store.catalog.nodes or bool(self._port.given.roots)
+        return bool(store.agent_tls.gossip_digests) and not is_known and self._is_key_exposed()
+
+    def _is_key_exposed(self) -> bool:
+        return any(gossip_digest(key) in self._store.agent_tls.gossip_digests.values() for key in self.keys())
 
     def require_entry(self, call: JoinCall, pin: str, *, fills_vacancy: bool) -> AdmissionEntry | None:
         """Return the entry that admits a host, or None in an open cluster. Raises Refused with what the host lacks.

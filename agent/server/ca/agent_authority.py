@@ -611,7 +611,7 @@ class AgentAuthority:
         active = {signing.signing_key_id} if signing else set()
         old = {root.signing_key_id for root in self._store.roots.rows} - active
         digests = set(map(gossip_digest, self._admissions.keys()))
-        now_s, members = self._runtime.unix_time_s(), tuple(map(_describe_member, self._members()))
+        now_s, members = self._runtime.unix_time_s(), tuple(map(self._local_member, self._members()))
         entries = [entry for entry in self._store.admissions.others.values() if not entry.has_ended(now_s)]
         uncertified = (member.node for member in members if member.status == "alive" and member.speaks != "certified")
         is_due_to_close = state.admission.stage == Stage.OPEN and not (state.required or state.admission.kept_open_by)
@@ -643,6 +643,10 @@ class AgentAuthority:
             datacenters=tuple(sorted(state.datacenters)),
             roots=trust_of(self._store, self._runtime.unix_time_s()).roots,
         )
+
+    def _local_member(self, member: Member) -> AgentTlsMember:
+        described = _describe_member(member)
+        return replace(described, speaks="encrypted") if self._admissions.is_unadmitted(member) else described
 
     def _remote_member(self, server: ServerMember) -> AgentTlsMember:
         known = self._store.agent_tls.datacenters.get(server.datacenter)

@@ -123,7 +123,9 @@ class CatalogReconciler:
         reconnect: Callable[[Sequence[Member]], Awaitable[set[str]]],
         reconnect_timeout_s: float = LAN.reconnect_timeout_s,
         responding: Callable[[Sequence[Member]], Awaitable[list[Member]]],
+        is_unadmitted: Callable[[Member], bool] = lambda _member: False,
     ) -> None:
+        self._is_unadmitted = is_unadmitted
         self._responding = responding
         self._reconnect_timeout_s = reconnect_timeout_s
         self._reconnect = reconnect
@@ -306,7 +308,7 @@ class CatalogReconciler:
         await self._reconcile(member, self._names_by_id)
 
     async def _reconcile(self, member: Member, names_by_id: _NamesById) -> None:
-        if member.tags.get("dc", self._datacenter) != self._datacenter:
+        if member.tags.get("dc", self._datacenter) != self._datacenter or self._is_unadmitted(member):
             return
         if is_revoked(self._store, member.name, member.tags.get(PIN_TAG, "")):  # it may stay alive in gossip
             await self.deregister(member.name, "its certificate is revoked")

@@ -1,6 +1,7 @@
 """The leader keeps the admission list as hosts join, leave, fail and are revoked."""
 
 import pytest
+import trio
 
 from agent.common.rpc.calls import (
     AddAdmission,
@@ -124,6 +125,20 @@ async def test_a_compromised_host_returns_by_no_entry_until_its_key_is_replaced(
         await join(cluster, "renamed", has_key=True)
     await operate(cluster, AddAdmission(role="client"))
     assert (await join(cluster, "scaled2", has_key=True)).certificate_pem
+
+
+async def test_a_compromised_hosts_gossip_key_puts_no_node_in_the_catalog(cluster):
+    server = cluster.agents["s1"].cluster
+    await operate(cluster, RevokeAgent(node="c1", compromised=True))
+    await cluster.agents.pop("c1").kill()
+    await cluster.start_client("renamed", gossip_key=server.gossip_keys()[0])
+    await until(lambda: server.admissions.waiting.current(trio.current_time()))
+    await server._duties.catalog.reconcile_all()
+    assert "renamed" in {member.name for member in server.members()}
+    assert list(server.store.catalog.nodes) == ["s1"]
+    (host,) = server.admissions.waiting.current(trio.current_time())
+    await operate(cluster, ApproveHost(node=host.node, role=host.role, pin=host.pin))
+    await until(lambda: "renamed" in server.store.catalog.nodes)
 
 
 async def test_an_entry_that_would_admit_nobody_is_rejected(cluster):
