@@ -77,7 +77,8 @@ def write_data_dir(
     """
     folder, node = Path(config.data_dir), config.node_name
     voter = Server(node_id(config, runtime.new_uuid), join_address((config.advertise_address, config.ports.server)))
-    now_s, index = runtime.unix_time_s(), store.restored_index
+    # The revocation must be later than the lost servers' certificates, also if this host's clock is behind.
+    now_s, index = max(runtime.unix_time_s(), meta.saved_at_s + 3.0), store.restored_index
     lost = lost_servers(store, membership)
     for name in sorted(lost):
         store.apply(index, Deregister(name), set())

@@ -232,8 +232,7 @@ def _listed(names: Iterable[str]) -> str:
 
 
 def _saved_at(meta: ArchiveMeta) -> str:
-    milliseconds = meta.id.rpartition("-")[2]
-    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(int(milliseconds) / 1000))
+    return time.strftime("%Y-%m-%d %H:%M:%S UTC", time.gmtime(meta.saved_at_s))
 
 
 def _read(backup: RestoreSource, runtime: Runtime) -> tuple[ArchiveMeta, Store, Membership]:

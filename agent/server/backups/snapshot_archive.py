@@ -41,6 +41,11 @@ class ArchiveMeta(msgspec.Struct, frozen=True, kw_only=True, rename="pascal"):
     datacenter: str
     size: int = 0
 
+    @property
+    def saved_at_s(self) -> float:
+        """The cluster's Unix time when it saved the snapshot. As in Consul, the ID ends with it, in milliseconds."""
+        return int(self.id.rpartition("-")[2]) / 1000
+
 
 def write_archive(meta: ArchiveMeta, chunks: Iterable[bytes], folder: str | None, key: str = "") -> IO[bytes]:
     """Write a snapshot archive to an unnamed temporary file in `folder`, and return the open file.

@@ -51,7 +51,6 @@ SEEDS = range(*map(int, os.environ.get("SECOND_DAY_SEEDS", "0:4").split(":")))
 KINDS = ("plain", "keyed", "secured", "init")
 EVENTS = 5
 DAY_S = 86_400.0
-REBUILD_S = 10.0  # a restore revokes only the servers that were certified more than 2 s before it
 RETRIES_S = 1.2  # a denied host makes another attempt within this time
 MANAGEMENT_TOKEN = "5e2f7c1a-3b4d-4e6f-8a9b-0c1d2e3f4a5b"
 _LOG = logging.getLogger("mesh.operator")
@@ -332,7 +331,6 @@ class Operator:
         for server in self.servers:
             await server.kill()
             server.wipe()
-        self.site.clock_shift_s += REBUILD_S
         self.note(f"  on {first}")
         keyring = clients[0].data_dir / "serf/local.keyring"  # absent while the key is still that in `encrypt`
         await first.restore(RestoreSource(path=path, keyring=keyring if keyring.exists() else None))
