@@ -116,6 +116,16 @@ class World:
         await trio.sleep(3)
         return client
 
+    async def add_server(self, name):
+        acl = Acl(enabled=True, default_policy="deny")
+        server = Agent(self, name, server=True, retry_join=(self.server.gossip,), acl=acl)
+        await server.start()
+        await trio.sleep(3)
+        (waiting,) = (await self.server.get("/v1/operator/tls", ROOT)).json()["Waiting"]
+        await self.server.put("/v1/operator/tls/approve", {"Node": name, "Role": "server", "Key": waiting["Key"]})
+        await trio.sleep(40)
+        return server
+
     async def set_primary(self, address):
         service = {"Service": "db", "ID": "primary", "Port": 2, "Tags": ["primary"]}
         await self.server.put("/v1/catalog/register", {"Node": "external", "Address": address, "Service": service})
@@ -194,10 +204,7 @@ async def test_lookups_are_answered_promptly_and_marked_also_after_a_restart(aut
 
 async def test_a_client_and_a_server_answer_while_there_is_no_leader(autojump_clock, world):
     client = await world.start()
-    settings = {"acl": Acl(enabled=True, default_policy="deny")}
-    survivor = Agent(world, "survivor", server=True, retry_join=(world.server.gossip,), **settings)
-    await survivor.start()
-    await trio.sleep(40)
+    survivor = await world.add_server("survivor")
     assert len((await client.get("/v1/status/peers")).json()) == 2
     for agent in (client, survivor):
         await agent.get(DB)
@@ -501,10 +508,7 @@ async def test_watches_of_different_forms_of_one_service_do_not_wake_each_other(
 
 async def test_a_server_that_restarts_without_a_leader_still_enforces_acls(autojump_clock, world):
     await world.start()
-    settings = {"acl": Acl(enabled=True, default_policy="deny")}
-    survivor = Agent(world, "survivor", server=True, retry_join=(world.server.gossip,), **settings)
-    await survivor.start()
-    await trio.sleep(40)
+    survivor = await world.add_server("survivor")
     for token in (world.token, ""):
         await survivor.get(DB, token)
     await world.lose_server()

@@ -5,6 +5,7 @@ import shlex
 import time
 from collections.abc import Iterable
 from datetime import datetime
+from fnmatch import fnmatchcase
 from typing import cast
 
 import click
@@ -156,10 +157,8 @@ def revoke(*, node: str, compromised: bool = False, keep_join_token: bool = Fals
     shared = [entry for entry in read_entries(api, node) if fold(entry["Node"]) != fold(node)]
     for entry in shared:
         entry["Admitted"] = [name for name in entry["Admitted"] if name != fold(node)]
-    lines, tokens = (
-        [f"{entry['ID']} ({entry['Role']}): {described(entry)}" for entry in shared],
-        rows_of(api.aside(TOKENS)),
-    )
+    lines = [f"{entry['ID']} ({entry['Role']}): {described(entry)}" for entry in shared]
+    tokens = rows_of(api.aside(TOKENS))
     if compromised and not keep_join_token:
         confirm_cut(f"Revoking {node}", [f"joining by {line}" for line in lines], "Revoke it?")
     params = ({"compromised": ""} if compromised else {}) | ({"keep-join-token": "true"} if keep_join_token else {})
@@ -171,6 +170,7 @@ def revoke(*, node: str, compromised: bool = False, keep_join_token: bool = Fals
     elif lines:
         click.echo(f"{node} could still join under another name, by these entries. `mesh admission end ID` ends one.")
         click.echo("".join(f"  {printable(line)}\n" for line in lines), nl=False)
+    _print_possible_tokens([token for token in tokens if token.get("Admitted") != ["*"]], node)
     if not found["Required"]:
         click.echo("Certificates are not required, so the node can still join without one. Run `mesh tls require`.")
     elif found["GossipEncrypted"]:
@@ -190,6 +190,14 @@ def revoke(*, node: str, compromised: bool = False, keep_join_token: bool = Fals
     print_cut(RETIRING, retired_calls(api))  # a question would leave the node trusted
     retire_roots(api)
     click.echo(f"Also delete any ACL token that you have put on {node}.")
+
+
+def _print_possible_tokens(tokens: list[dict[str, Json]], node: str) -> None:
+    """Name the tokens that may have admitted a node, unless one has recorded it. An old token lacks that record."""
+    if not any(isinstance(names := token.get("Admitted"), list) and fold(node) in names for token in tokens):
+        for token in (token for token in tokens if fnmatchcase(fold(node), fold(str(token["Node"])))):
+            advice = f"If {node} joined with it or has seen it, run `mesh join-token revoke {token['ID']}`"
+            click.echo(f"Join token {token['ID']} still admits hosts. {advice}.")
 
 
 def _replace_entries(api: Api, ended: list[Entry], tokens: list[dict[str, Json]]) -> None:

@@ -12,7 +12,7 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from msgspec.structs import replace
 
 from agent.api.acl.owners import NameOwnersApi
-from agent.cli.security.agent_tls import _print_revoked_tokens
+from agent.cli.security.agent_tls import _print_possible_tokens
 from agent.cli.setup import contents
 from agent.cluster.joining import joined_by_token
 from agent.common.config import AgentConfig
@@ -477,7 +477,7 @@ async def test_the_list_of_owners_has_only_the_names_and_nodes_that_the_caller_m
 @pytest.mark.parametrize(("admitted", "is_named"), [([], True), (["other"], True), (["host1"], False)])
 def test_revoking_a_host_with_no_recorded_join_token_names_those_that_it_may_have(admitted, is_named, capsys):
     remaining = [{"ID": "any", "Node": "*"}, {"ID": "narrow", "Node": "db-*"}]
-    _print_revoked_tokens([*remaining, {"ID": "used", "Node": "*", "Admitted": admitted}], remaining, "Host1")
+    _print_possible_tokens([*remaining, {"ID": "used", "Node": "*", "Admitted": admitted}], "Host1")
     printed = capsys.readouterr().out
     assert ("mesh join-token revoke any" in printed) == is_named
     assert "narrow" not in printed
