@@ -110,6 +110,7 @@ WRITES = [
     c.ReplicationSet("on"),
     c.EntriesReplicate(0, Primary()),
     c.AgentKeySet(AgentKey("n1", "pin", 0.0), 0.0),
+    c.AdmissionsChange(now_s=0.0, cas_index=0),
     c.AclSet(TOKEN),
     c.AclDelete("token", ()),
     c.AclModeSet(AclMode()),
