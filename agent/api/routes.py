@@ -62,6 +62,7 @@ class Api:
         backend, datacenter = cluster.backend, config.datacenter
         self._parts = parts
         self._for_lookups = self._with_fallback(lookups)
+        self._open_lookups = parts.cluster.open_requests.with_lookup(self._for_lookups)
         self._for_registrations = self._with_fallback(host.registrants.fallback())
         self._unguarded: list[Route] = []  # all that are loaded
         self._guarded: list[Route] = []
@@ -130,9 +131,8 @@ class Api:
 
     def _with_revocation(self, routes: Sequence[Route]) -> Iterator[Route]:
         config, usual = self._parts.config, self._parts.cluster.open_requests
-        of_readers = usual.with_lookup(self._for_lookups)
         for route in routes:
-            requests = of_readers if _is_lookup(route) else usual
+            requests = self._open_lookups if _is_lookup(route) else usual
             yield from with_revocation((route,), requests, node=config.node_name, datacenter=config.datacenter)
 
     def _note_registration(self, token: str, services: Sequence[Service]) -> None:

@@ -92,7 +92,7 @@ def test_only_inbound_traffic_can_be_redirected_to_a_sidecar_that_leaves_with_it
         proxy = {"mode": "transparent", "upstreams": [{"destination_name": "db", "local_bind_port": 19192}]}
         agent.put("/v1/agent/service/register", {"name": "cart", "connect": {"sidecar_service": {"proxy": proxy}}})
         script = CliRunner().invoke(cli, f"{command} -only-uid=nobody").stdout
-        assert "upstream_ports { type inet_service; elements = { 19192 } }" in script
+        assert "upstream_ports { typeof tcp dport; elements = { 19192 } }" in script
     finally:
         agent.kill()
         agent.kill_workers()
