@@ -6,6 +6,8 @@ import msgspec
 
 from mesh.model.autopilot import AutopilotConfig
 
+SERVERS_MIN = 3  # without min_quorum, a dead server is removed only if this many (or bootstrap_expect) live ones remain
+
 
 class ServerInputs(msgspec.Struct, frozen=True):
     """The facts from which autopilot on the leader decides whether one Raft server is healthy.

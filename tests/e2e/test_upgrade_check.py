@@ -60,6 +60,9 @@ def cluster(tmp_path, request):
 
 def make_older(client, server):
     """Give the list an entry: run the client with the release before the previous one."""
+    # That release cannot obtain the generated gossip key, so the client must have stored it.
+    wait_until(lambda: json.loads(server.get("/v1/operator/tls") or b"{}").get("Required"))
+    wait_until(lambda: all((client.data_dir / name).exists() for name in ("agent-identity.json", "serf/local.keyring")))
     restart(client, checkout(RELEASES[-2]))
     wait_until(lambda: OLDER in mesh(server, "upgrade", "check").stdout)
 

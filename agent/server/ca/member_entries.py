@@ -14,7 +14,6 @@ from agent.common.config import AgentConfig
 from agent.common.rpc.calls import JoinCall
 from agent.server.ca.admission_list import AdmissionList, Change
 from agent.server.ca.node_names import revoked_names
-from agent.server.leader.voters import RECONCILE_INTERVAL_S, SERVERS_MIN
 from agent.server.raft.driver import RaftDriver
 from agent.system.net.addresses import join_address, split_address
 from agent.system.net.endpoints import resolve
@@ -26,11 +25,13 @@ from mesh.gossip.members import Member
 from mesh.model.security.admissions import AdmissionEntry, host_id
 from mesh.model.security.agent_tls import AgentRole
 from mesh.names import fold
+from mesh.state.autopilot import SERVERS_MIN
 from mesh.state.store import Store
 
 _LOG = logging.getLogger("mesh.ca")
 
 RETRY_S: Final = 0.5
+LOOK_S: Final = 2.0  # for changes of Raft's configuration, which autopilot makes at this interval
 BATCH_MAX: Final = 1000  # entries in one write
 LOOKUP_S: Final = 8.0  # less than a joining agent waits for its response
 
@@ -94,7 +95,7 @@ class MemberEntries:
             if self._pending:
                 await trio.sleep(RETRY_S)
             else:
-                with trio.move_on_at(tick_after(RECONCILE_INTERVAL_S)):
+                with trio.move_on_at(tick_after(LOOK_S)):
                     await self._has_pending.wait()
 
     async def _end_replaced(self) -> None:

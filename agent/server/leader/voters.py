@@ -26,11 +26,19 @@ from mesh.agent_levels import PREVIOUS
 from mesh.errors import Code, MeshError, NotLeader, OutcomeUnknown, Refused, Unreachable
 from mesh.model.autopilot import AutopilotConfig
 from mesh.model.command import COMMAND_CODEC, FormatsBegin
-from mesh.state.autopilot import Autopilot, Health, ServerInputs, failure_tolerance, may_demote, may_lose_one, may_vote
+from mesh.state.autopilot import (
+    SERVERS_MIN,
+    Autopilot,
+    Health,
+    ServerInputs,
+    failure_tolerance,
+    may_demote,
+    may_lose_one,
+    may_vote,
+)
 
 _LOG = logging.getLogger("mesh.leader")
 
-SERVERS_MIN = 3  # without min_quorum, a dead server is removed only if this many (or bootstrap_expect) live ones remain
 # A server that is missing from gossip was either reaped, or is not yet known to a leader that just started. It counts
 # as dead only after this long without Raft contact.
 UNKNOWN_SILENT_S = 45.0
