@@ -1,4 +1,4 @@
-"""What outlasts a restore. Everything else, and so every rule and every key, becomes exactly the backup's.
+"""The state that a restore keeps. All other state, including every rule and every key, comes from the backup.
 
 1. Credentials. Deleted tokens, users and peerings stay deleted, and later tokens stay, with the policies and roles that
    the backup lacks. `reverts_access` rewinds these too. The caller always keeps its access.

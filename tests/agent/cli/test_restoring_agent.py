@@ -154,7 +154,7 @@ async def test_two_servers_do_not_restore_at_the_same_time(lost, monkeypatch):
     assert lost.restored_id()
 
 
-async def test_a_server_of_another_datacenter_is_told_the_setting_that_it_lacks(lost):
+async def test_the_error_for_a_server_of_another_datacenter_names_the_missing_setting(lost):
     await lost.start()
     await lost.save()
     await lost.lose_server()

@@ -83,7 +83,7 @@ def test_no_shared_entry_readmits_a_revoked_host_and_none_replaces_a_required_to
         assert (verdict(candidate, replace(policy, is_restricted=True)) == YES) == has_operators_key
 
 
-def test_without_entries_a_closed_cluster_admits_nobody():
+def test_without_entries_a_closed_cluster_admits_no_host():
     for candidate, policy in itertools.product(CANDIDATES, POLICIES):
         assert verdict(candidate, replace(policy, is_open=False), entries=()) != YES
 

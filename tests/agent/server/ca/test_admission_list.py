@@ -141,7 +141,7 @@ async def test_a_compromised_hosts_gossip_key_puts_no_node_in_the_catalog(cluste
     await until(lambda: "renamed" in server.store.catalog.nodes)
 
 
-async def test_an_entry_that_would_admit_nobody_is_rejected(cluster):
+async def test_an_entry_that_would_admit_no_host_is_rejected(cluster):
     with pytest.raises(Refused, match="key:server would admit no host"):
         await operate(cluster, AddAdmission(role="server"))
 
